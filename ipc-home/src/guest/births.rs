@@ -50,7 +50,9 @@ impl Guest {
             }
         };
         // At home, too, the two must have one memory, and deputies have none to share.
-        if self.may_come_home && birth.flags & (CLONE_VM | CLONE_VFORK) == CLONE_VM && !is_thread(birth.flags)
+        if self.terms.takes_back
+            && birth.flags & (CLONE_VM | CLONE_VFORK) == CLONE_VM
+            && !is_thread(birth.flags)
         {
             return self.trap_at_home(tid, task, registers, ("clone with CLONE_VM", libc::ENOSYS));
         }

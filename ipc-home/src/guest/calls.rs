@@ -54,7 +54,15 @@ impl Guest {
             moved,
             may_be_split: false,
         };
-        let next = match classify(nr, &args) {
+        let next = self.dispatch(tid, task, call);
+        self.stand(tid, next);
+    }
+
+    /// Does with a call what its class says.
+    fn dispatch(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
+        let Waiting { notification: id, nr, args, .. } = call;
+        let earlier = if self.terms.supplements { None } else { syscalls::earlier::class(nr, &args) };
+        match earlier.unwrap_or_else(|| classify(nr, &args)) {
             Class::Refuse(errno) => self.answer(tid, task, id, Answer::Return(-i64::from(errno))),
             Class::ComesHome(errno) => self.call_at_home(tid, task, call, (name(nr), errno)),
             Class::Local => self.answer(tid, task, id, Answer::Continue),
@@ -70,8 +78,7 @@ impl Guest {
             }
             Class::Special(Special::Mremap) => self.answer(tid, task, id, Answer::Continue),
             _ => self.forward(tid, task, call),
-        };
-        self.stand(tid, next);
+        }
     }
 
     /// Sends a call, or its piece behind the bytes that were moved before.
@@ -92,13 +99,13 @@ impl Guest {
         }
         match gathered {
             Ok(Plan { image, .. })
-                if self.may_come_home
+                if self.terms.takes_back
                     && let Some(need) = need(call.nr, &image) =>
             {
                 self.call_at_home(tid, task, call, need)
             }
             Ok(Plan { split: Some(Split { kind: SplitKind::Write, from: 0, piece, total }), .. })
-                if piece < total && self.may_come_home && !call.may_be_split =>
+                if piece < total && self.terms.takes_back && !call.may_be_split =>
             {
                 self.look_at_file(tid, task, call)
             }
@@ -159,7 +166,7 @@ impl Guest {
     pub(super) fn again(&mut self, tid: u32) {
         let Some(thread) = self.threads.get_mut(&tid) else { return };
         let next = match std::mem::replace(&mut thread.standing, Standing::Lost) {
-            Standing::Waiting(task, call) => self.forward(tid, task, call),
+            Standing::Waiting(task, call) => self.dispatch(tid, task, call),
             Standing::Trapped(task, Trapped::ExecStrings(_)) => match task.registers() {
                 Ok(registers) => self.execute(tid, task, &registers),
                 Err(_) => Standing::Lost,

@@ -17,15 +17,10 @@ struct Stretch {
 }
 
 impl Guest {
-    /// Home lets a program look into others of its user.
-    pub fn may_look_into_family(&mut self) {
-        self.may_look_into_family = true;
-    }
-
     /// The one or the other direction. Whoever is not here, and pages that are not, bring the family home.
     pub(super) fn copy_between(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
         let [pid, ..] = call.args;
-        let other = self.processes.get(&low_u32(pid)).filter(|_| self.may_look_into_family);
+        let other = self.processes.get(&low_u32(pid)).filter(|_| self.terms.opens_families);
         let (Some(own), Some(other)) = (self.process_of(tid), other) else {
             let what = name(call.nr);
             return self.call_at_home(tid, task, call, (what, libc::ENOSYS));

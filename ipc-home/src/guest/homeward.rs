@@ -17,17 +17,20 @@ use crate::protocol::{FileClass, Issue};
 use crate::syscall::at_home::{self, Reach};
 use crate::syscall::marshal::Request;
 
+/// What home does for the family. One of the first version does nothing of it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Terms {
+    /// It takes the family back when that asks for it.
+    pub takes_back: bool,
+    /// It mirrors the memory that processes share here.
+    pub shares_memory: bool,
+    /// It lets a program look into others of its user.
+    pub opens_families: bool,
+    /// It executes the calls of [`syscalls::earlier`], and takes supplements to images and to files under `/proc`.
+    pub supplements: bool,
+}
+
 impl Guest {
-    /// Home takes the family back when it asks for it.
-    pub fn may_come_home(&mut self) {
-        self.may_come_home = true;
-    }
-
-    /// Home mirrors the memory that processes share here.
-    pub fn may_share(&mut self) {
-        self.may_share = true;
-    }
-
     /// A call that waits for its answer: `what` is its name for `homing why`, the errno for whoever may not come home.
     pub(super) fn call_at_home(
         &mut self,
@@ -101,7 +104,7 @@ impl Guest {
     pub(super) fn comes_home(&mut self, tid: u32, what: &'static str) -> bool {
         // The parent of such a child stands still until that has a program of its own, and could not come.
         let is_borrower = self.process_of(tid).is_none_or(|process| process.borrows_memory);
-        if is_borrower || !self.may_come_home {
+        if is_borrower || !self.terms.takes_back {
             *self.refused.entry(what).or_default() += 1;
             return false;
         }

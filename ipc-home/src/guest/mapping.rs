@@ -26,7 +26,7 @@ impl Guest {
     pub(super) fn map_file(&mut self, tid: u32, task: Stopped, registers: &Registers) -> Standing {
         let args = registers.arguments();
         let [addr, length, protection, flags, ..] = args;
-        if let Some(tie) = tie(protection, flags, self.may_share) {
+        if let Some(tie) = tie(protection, flags, self.terms.shares_memory) {
             return self.trap_at_home(tid, task, registers, tie);
         }
         if flags & FIXED != 0 && flags & FIXED_NOREPLACE != FIXED_NOREPLACE {

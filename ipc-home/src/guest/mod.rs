@@ -31,6 +31,7 @@ mod state;
 mod stepping;
 
 pub use effect::Effect;
+pub use homeward::Terms;
 pub use leave::Transfers;
 pub use state::BodyProcess;
 
@@ -85,11 +86,7 @@ pub struct Guest {
     unclaimed: HashMap<u32, Spent>,
     /// On the memory of each process, by pid: a new program keeps those of the former one.
     limits: HashMap<u32, Limits>,
-    may_come_home: bool,
-    /// Home mirrors the memory that processes share here.
-    may_share: bool,
-    /// Home lets a program look into others of its user.
-    may_look_into_family: bool,
+    terms: Terms,
     /// Home was asked to take the family back since it began to run.
     has_asked_home: bool,
     signals: HashMap<i32, migration::sys::ptrace::SigInfo>,
@@ -98,7 +95,7 @@ pub struct Guest {
 impl Guest {
     /// A family without processes.
     #[must_use]
-    pub fn new(foothold: Foothold, waiter: Rc<Waiter>) -> Guest {
+    pub fn new(foothold: Foothold, waiter: Rc<Waiter>, terms: Terms) -> Guest {
         Guest {
             foothold,
             waiter,
@@ -119,9 +116,7 @@ impl Guest {
             going_home: false,
             unclaimed: HashMap::new(),
             limits: HashMap::new(),
-            may_come_home: false,
-            may_share: false,
-            may_look_into_family: false,
+            terms,
             has_asked_home: false,
             signals: HashMap::new(),
         }

@@ -3,6 +3,7 @@
 pub mod at_home;
 pub mod beyond;
 pub mod commands;
+pub mod earlier;
 pub mod rest;
 pub mod table;
 pub mod vocabulary;

@@ -195,13 +195,14 @@ pub(super) const fn can_be_forwarded(class: Class) -> bool {
 
 const fn check_length(row: &Row, len: Len) {
     match len {
-        Len::Bytes(_) | Len::Handle => {}
+        Len::Bytes(_) | Len::Handle | Len::SchedAttr => {}
         Len::Arg(i)
         | Len::Items(i, _)
         | Len::UpTo(i)
         | Len::Processors(i)
         | Len::Bits(i)
         | Len::Mail(i)
+        | Len::MountId(i)
         | Len::BytesUnless(_, i, _) => {
             check_number(row, i);
         }

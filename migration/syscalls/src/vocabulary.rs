@@ -149,6 +149,10 @@ pub enum Len {
     Mail(usize),
     /// A `struct file_handle`: 8 bytes and as many as its own first `u32` says.
     Handle,
+    /// A `struct sched_attr`, whose first `u32` is its size.
+    SchedAttr,
+    /// The number of a mount: 4 bytes, or 8 if argument `i` has `AT_HANDLE_MNT_ID_UNIQUE`.
+    MountId(usize),
     /// `BytesUnless(n, i, value)`: `n` bytes, none if argument `i` is `value` (`epoll_ctl` ignores the event of a
     /// deletion).
     BytesUnless(u32, usize, u32),

@@ -1,6 +1,7 @@
 //! What wardens tell each other about themselves before anything else. A word of [`handoff`](super::handoff) that an earlier
 //! version does not know is for those alone whose facts name it.
 
+use ipc_home::guest::Terms;
 use migration::process::limits::Limits;
 use migration::vdso;
 use transport::Facts;
@@ -11,12 +12,18 @@ pub(super) fn own() -> Facts {
     let version = env!("CARGO_PKG_VERSION");
     let facts =
         Facts::default().with(VERSION, &version).with(VDSO, &own.bytes()).with(VDSO_DATA, &own.data());
-    facts.with(SHARES_MEMORY, &true)
+    facts.with(SHARES_MEMORY, &true).with(SUPPLEMENTS, &true)
 }
 
-/// Whether the other one knows memory that several processes of a family have.
-pub(super) fn shares_memory(of: &Facts) -> bool {
-    of.get(SHARES_MEMORY).unwrap_or(false)
+/// What the other one does for a family; a guest warden has only the terms that both sides share.
+pub(super) fn terms(of: &Facts) -> Terms {
+    let has = |name| of.get(name).unwrap_or(false);
+    Terms {
+        takes_back: has(TAKES_BACK),
+        shares_memory: has(SHARES_MEMORY),
+        opens_families: has(OPEN_FAMILIES),
+        supplements: has(SUPPLEMENTS),
+    }
 }
 
 /// Of a home warden; `takes_back` tells whether its family comes home when it asks for that.
@@ -29,19 +36,9 @@ fn lets_programs_look() -> bool {
     std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").map_or(true, |scope| scope.trim() == "0")
 }
 
-/// Whether that home lets programs of its family look into each other.
-pub(super) fn opens_families(of: &Facts) -> bool {
-    of.get(OPEN_FAMILIES).unwrap_or(false)
-}
-
 /// The limits on the memory of each process of the family, by pid.
 pub(super) fn limits(of: &Facts) -> Vec<(u32, Limits)> {
     of.get(LIMITS).unwrap_or_default()
-}
-
-/// Whether that home takes its family back when it asks for that.
-pub(super) fn takes_back(of: &Facts) -> bool {
-    of.get(TAKES_BACK).unwrap_or(false)
 }
 
 /// The `homing` of the other one.
@@ -60,6 +57,7 @@ const TAKES_BACK: &str = "takes-back";
 const LIMITS: &str = "limits";
 const OPEN_FAMILIES: &str = "open-families";
 const SHARES_MEMORY: &str = "shares-memory";
+const SUPPLEMENTS: &str = "supplements";
 const VDSO: &str = "vdso";
 const VDSO_DATA: &str = "vdso-data";
 
@@ -72,7 +70,7 @@ mod tests {
         assert_eq!(vdso(&own()).as_ref(), Some(vdso::Image::own()));
         assert_eq!(version(&own()).as_deref(), Some(env!("CARGO_PKG_VERSION")));
         let home = |takes_back| of_home(takes_back, &[]);
-        assert!(takes_back(&home(true)) && !takes_back(&home(false)) && !takes_back(&own()));
+        assert!(terms(&home(true)).takes_back && !terms(&home(false)).takes_back && !terms(&own()).takes_back);
         let pid = std::process::id();
         let told = vec![(pid, Limits::of(pid).unwrap())];
         assert_eq!(limits(&of_home(true, &told)), told);

@@ -69,6 +69,10 @@ impl<M: Memory> Gather<'_, M> {
             Len::Handle => {
                 u64::from(LONG_BYTES) + u64::from(read_u32(self.memory, self.given[i])?.min(HANDLE_BYTES))
             }
+            Len::SchedAttr => {
+                read_u32(self.memory, self.given[i])?.clamp(SCHED_ATTR_BYTES.0, SCHED_ATTR_BYTES.1).into()
+            }
+            Len::MountId(flags) => 4 << (self.given[flags] & 1),
             Len::BytesUnless(bytes, arg, value) => {
                 if self.given[arg] & u64::from(u32::MAX) == u64::from(value) { 0 } else { u64::from(bytes) }
             }
@@ -118,6 +122,8 @@ impl<M: Memory> Gather<'_, M> {
             | Len::Processors(_)
             | Len::Bits(_)
             | Len::Handle
+            | Len::SchedAttr
+            | Len::MountId(_)
             | Len::BytesUnless(..)
             | Len::Deref(_) => {
                 let (_, len) = self.length(i, len)?;
@@ -289,6 +295,9 @@ const PROCESSORS_MAX: u64 = 8192;
 
 /// The opaque part of a file handle, the kernel's `MAX_HANDLE_SZ`.
 const HANDLE_BYTES: u32 = 128;
+
+/// The least and the most that the kernel reads of a `struct sched_attr`.
+const SCHED_ATTR_BYTES: (u32, u32) = (48, 4096);
 
 /// Descriptors that three sets of one `select` can name within a slot.
 const FDS_MAX: u64 = 512 * 1024;

@@ -113,6 +113,8 @@ impl<'p> Contained<'p> {
             Len::Bits(i) => low(i).div_ceil(64) * 8,
             Len::Deref(i) => self.half(args[i])?,
             Len::Mail(i) => args[i].saturating_add(LONG_BYTES),
+            Len::SchedAttr => self.half(addr)?,
+            Len::MountId(i) => 4 << (args[i] & 1),
             Len::Handle => self.half(addr)? + LONG_BYTES,
         })
     }

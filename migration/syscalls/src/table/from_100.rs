@@ -45,13 +45,13 @@ rows! {
     139 sysfs            ComesHome(ENOSYS);
     140 getpriority      Home => Open, Never, Again, Whole, [Val, Val];
     141 setpriority      Home => World, Never, Once, Whole, [Val, Val, Val];
-    142 sched_setparam   Local;
-    143 sched_getparam   Local;
-    144 sched_setscheduler Local;
-    145 sched_getscheduler Local;
+    142 sched_setparam   Home => Process(0), Never, Once, Whole, [Val, In(Bytes(4))];
+    143 sched_getparam   Home => Process(0), Never, Again, Whole, [Val, Out(Bytes(4))];
+    144 sched_setscheduler Home => Process(0), Never, Once, Whole, [Val, Val, In(Bytes(4))];
+    145 sched_getscheduler Home => Process(0), Never, Again, Whole, [Val];
     146 sched_get_priority_max Home => Open, Never, Again, Whole, [Val];
     147 sched_get_priority_min Home => Open, Never, Again, Whole, [Val];
-    148 sched_rr_get_interval Local;
+    148 sched_rr_get_interval Home => Process(0), Never, Again, Whole, [Val, Out(Bytes(16))];
     149 mlock            Special(Lock);
     150 munlock          Local;
     151 mlockall         Special(Lock);

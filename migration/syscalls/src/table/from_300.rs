@@ -6,7 +6,7 @@ rows! {
     300 fanotify_init    Home => World, Never, Once, Whole, [Val, Val];
     301 fanotify_mark    Home => World, Never, Once, Whole, [Fd, Val, Val, Fd, Path];
     302 prlimit64        Home => Process(0), Never, Once, Whole, [Val, Val, In(Bytes(16)), Out(Bytes(16))];
-    303 name_to_handle_at Home => World, Never, Once, Whole, [Fd, Path, Always(Handle), Always(Bytes(4)), Val];
+    303 name_to_handle_at Home => World, Never, Once, Whole, [Fd, Path, Always(Handle), Always(MountId(4)), Val];
     304 open_by_handle_at Home => World, Never, Once, Whole, [Fd, In(Handle), Val];
     305 clock_adjtime    Home => World, Never, Once, Whole, [Val, InOut(Bytes(208))];
     306 syncfs           Home => Open, Never, Again, Whole, [Fd];
@@ -17,8 +17,8 @@ rows! {
     311 process_vm_writev Special(Exchange);
     312 kcmp             Home => World, Never, Again, Whole, [Val, Val, Val, Val, Val];
     313 finit_module     Home => World, Never, Once, Whole, [Fd, Text, Val];
-    314 sched_setattr    Local;
-    315 sched_getattr    Local;
+    314 sched_setattr    Home => Process(0), Never, Once, Whole, [Val, In(SchedAttr), Val];
+    315 sched_getattr    Home => Process(0), Never, Again, Whole, [Val, InOut(Items(2, 1)), Val, Val];
     316 renameat2        Home => Rename, Never, Once, Whole, [Fd, Path, Fd, Path, Val];
     317 seccomp          ComesHome(ENOSYS);
     318 getrandom        Local;

@@ -92,16 +92,7 @@ impl GuestWarden {
         let events = self.events.clone();
         let tell = move |_| drop(events.send(Event::Contact));
         self.link = Some(Link::watch(Rc::clone(&self.endpoint), self.connection.clone(), lease, tell));
-        let mut guest = Guest::new(foothold, Rc::clone(&self.waiter));
-        if self.may_come_home {
-            guest.may_come_home();
-        }
-        if self.may_share {
-            guest.may_share();
-        }
-        if self.is_open_family {
-            guest.may_look_into_family();
-        }
+        let mut guest = Guest::new(foothold, Rc::clone(&self.waiter), self.terms);
         guest.limit(std::mem::take(&mut self.limits));
         self.stage = Stage::Building(Family {
             init,

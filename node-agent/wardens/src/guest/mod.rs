@@ -19,7 +19,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ipc_home::guest::Guest;
+use ipc_home::guest::{Guest, Terms};
 use ipc_home::protocol::{FromBody, ToBody};
 use migration::arrive::body::FilterInstruction;
 use migration::arrive::groups::Groups;
@@ -111,12 +111,8 @@ struct GuestWarden {
     home_name: String,
     /// What its programs know of home's kernel, once home has told it.
     home_vdso: Option<vdso::Image>,
-    /// Home takes the family back when it asks for that.
-    may_come_home: bool,
-    /// Home mirrors the memory that the family's processes share here.
-    may_share: bool,
-    /// They may look into each other.
-    is_open_family: bool,
+    /// What home does for the family.
+    terms: Terms,
     /// On the memory of its processes.
     limits: Vec<(u32, Limits)>,
     /// How much the family gives way to others.

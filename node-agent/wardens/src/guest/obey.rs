@@ -68,9 +68,7 @@ impl GuestWarden {
         match message {
             ToGuest::Facts(home) => {
                 self.home_vdso = facts::vdso(&home);
-                self.may_come_home = facts::takes_back(&home);
-                self.may_share = facts::shares_memory(&home);
-                self.is_open_family = facts::opens_families(&home);
+                self.terms = facts::terms(&home);
                 self.limits = facts::limits(&home);
                 self.control.send(ToHome::Facts(facts::own()), Bytes::new());
             }

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ipc_home::guest::Terms;
 use migration::arrive::groups::Groups;
 use migration::process::tracee::Waiter;
 use tokio::sync::mpsc;
@@ -63,9 +64,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
         process: offer.process,
         home_name: offer.home_name,
         home_vdso: None,
-        may_come_home: false,
-        may_share: false,
-        is_open_family: false,
+        terms: Terms::default(),
         limits: Vec::new(),
         nice: offer.needs.nice,
         waiter,

@@ -94,7 +94,7 @@ impl HomeWarden {
             ToHome::Facts(facts) => {
                 tracing::debug!(number, version = facts::version(&facts), "a guest warden");
                 if let Some(guest) = self.guests.get_mut(number) {
-                    guest.shares_memory = facts::shares_memory(&facts);
+                    guest.terms = facts::terms(&facts);
                 }
             }
             ToHome::AreYouThere => {

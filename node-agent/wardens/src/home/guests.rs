@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use ipc_home::guest::Terms;
 use ipc_home::protocol::ToBody;
 use migration::travel::handoff::{Incarnation, Seat};
 use transport::endpoint::Connection;
@@ -24,8 +25,8 @@ pub(super) struct Guest {
     pub(super) node: String,
     pub(super) accept: Accept,
     pub(super) connection: Connection,
-    /// It knows memory that several processes have.
-    pub(super) shares_memory: bool,
+    /// What it has said that it knows.
+    pub(super) terms: Terms,
     pub(super) link: Link,
     pub(super) control: Outbox<ToGuest>,
     /// What it makes home keep.
@@ -48,7 +49,7 @@ impl Guest {
     pub(super) fn check_sharing(&self) -> Result<(), String> {
         let old =
             || format!("{} has an older homing, which cannot take in shared memory; upgrade it", self.node);
-        self.shares_memory.then_some(()).ok_or_else(old)
+        self.terms.shares_memory.then_some(()).ok_or_else(old)
     }
 }
 

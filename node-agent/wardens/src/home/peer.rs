@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ipc_home::deputy::Deputy;
+use ipc_home::guest::Terms;
 use ipc_home::protocol::FromBody;
 use migration::travel::handoff::{Answer, Ask, Incarnation, Seat};
 use tokio::sync::{mpsc, oneshot};
@@ -81,19 +82,9 @@ impl HomeWarden {
         let tell = move |contact| drop(events.send(Event::Contact(number, contact)));
         let link = Link::watch(Rc::clone(&self.endpoint), connection.clone(), self.settings.lease, tell);
         let (node, lines) = (node.to_owned(), HashMap::new());
-        let shares_memory = false;
-        let guest = Guest {
-            number,
-            node,
-            accept,
-            connection,
-            shares_memory,
-            link,
-            control,
-            backlog,
-            pages: None,
-            lines,
-        };
+        let terms = Terms::default();
+        let guest =
+            Guest { number, node, accept, connection, terms, link, control, backlog, pages: None, lines };
         let seat = guest.seat();
         self.guests.connect(guest);
         Ok(seat)
