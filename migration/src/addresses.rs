@@ -41,6 +41,12 @@ pub(crate) fn staged(range: &Range<u64>) -> Option<u64> {
     }
 }
 
+/// The address whose memory is staged at this one.
+pub(crate) fn unstaged(at: u64) -> Option<u64> {
+    let low = at.checked_sub(STAGED_LOW).filter(|address| *address < LOW_END);
+    low.or_else(|| at.checked_add(STAGED_DOWN).filter(|address| *address >= HIGH_START))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,6 @@
 //! How deputies end: as their bodies did, and as seen by whoever waits for them.
 
-use migration::arrive::body::Work as Hands;
+use migration::arrive::work::Work as Hands;
 use migration::process::remote::Remote;
 use migration::process::tracee::{Stopped, TraceError};
 use migration::sys::ptrace::Resume;

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::FileTypeExt;
 
 use bytes::Bytes;
-use migration::arrive::body::Work as Hands;
+use migration::arrive::work::Work as Hands;
 use migration::leave::deputize::map_slot;
 use migration::process::foothold::SLOT_BYTES;
 use migration::process::remote::Remote;

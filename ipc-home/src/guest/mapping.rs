@@ -150,7 +150,7 @@ impl Guest {
             return Standing::Lost;
         };
         let mapped = match &room {
-            Ok(_) => all.map(&mut remote, &vma, true),
+            Ok(_) => all.map(&mut remote, &vma),
             Err(_) if at_exit => {
                 remote.must("giving addresses back", libc::SYS_munmap, [start, length, 0, 0, 0, 0]).map(drop)
             }

@@ -7,13 +7,13 @@ use std::os::unix::fs::FileExt;
 use crate::arrive::init::FamilyInit;
 use crate::arrive::sharing::SharedMemory;
 use crate::arrive::vessel::{BuildError, Vessel, fetch};
+use crate::arrive::work::Work;
 use crate::cpu;
-use crate::process::foothold::Foothold;
 use crate::process::remote::Remote;
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 use crate::procfs;
 use crate::sys::{Errno, seccomp};
-use crate::travel::image::{MmFields, ProcessImage, SignalAction, ThreadImage};
+use crate::travel::image::{ProcessImage, ThreadImage};
 use crate::travel::reports::Reports;
 use crate::vdso::{Datum, Vdso};
 
@@ -84,10 +84,7 @@ impl Body {
         let Vessel { pid, outer, pidfd, memory, uffd, foothold, leader, vdso, shared, layout: _ } = vessel;
         let remote = Remote::unfiltered(waiter, leader, (&memory, foothold.code()))?;
         let mut work = Work { remote, memory, foothold };
-        work.identity(&image.mm, &image.command)?;
-        work.actions(&image.actions)?;
-        work.membarrier(image.membarrier)?;
-        work.queue_signals(libc::SYS_rt_sigqueueinfo, &[u64::from(pid)], &image.pending)?;
+        work.process(image)?;
         let listener = work.install(filter, &pidfd)?;
         init.keep(listener.as_fd()).map_err(BuildError::Descriptor)?;
         // Only a hint for the scheduler: older kernels do without.
@@ -135,122 +132,7 @@ pub(crate) fn settle(work: Work<'_>, thread: &ThreadImage) -> Result<(Stopped, f
     Ok((task, memory))
 }
 
-/// Calls into a process that homing holds, with memory for their arguments.
-#[derive(Debug)]
-pub struct Work<'w> {
-    /// The thread that makes the calls.
-    pub remote: Remote<'w>,
-    /// `/proc/PID/mem`.
-    pub memory: fs::File,
-    /// Where scratch memory is.
-    pub foothold: Foothold,
-}
-
 impl Work<'_> {
-    /// The addresses and the name that `/proc` and `ps` show, and the break.
-    pub(crate) fn identity(&mut self, mm: &MmFields, command: &str) -> Result<(), BuildError> {
-        let auxv_at = self.foothold.scratch() + AUXV_AT;
-        let fields = [
-            mm.start_code,
-            mm.end_code,
-            mm.start_data,
-            mm.end_data,
-            mm.start_brk,
-            mm.brk,
-            mm.start_stack,
-            mm.arg_start,
-            mm.arg_end,
-            mm.env_start,
-            mm.env_end,
-            auxv_at,
-            mm.auxv.len() as u64 | NO_EXE,
-        ];
-        self.put(0, &fields.map(u64::to_le_bytes).concat())?;
-        self.put(AUXV_AT, &mm.auxv)?;
-        let scratch = self.foothold.scratch();
-        let args = [PR_SET_MM, PR_SET_MM_MAP, scratch, MM_MAP_BYTES, 0, 0];
-        self.remote.must("setting the memory map's fields", libc::SYS_prctl, args)?;
-        let mut name = command.as_bytes().to_vec();
-        name.truncate(COMMAND_BYTES_MAX);
-        name.push(0);
-        self.put(0, &name)?;
-        let args = [libc::PR_SET_NAME as u64, scratch, 0, 0, 0, 0];
-        self.remote.must("setting the name", libc::SYS_prctl, args)?;
-        Ok(())
-    }
-
-    /// All 64 signal actions: the ones named, and the default for every other.
-    pub(crate) fn actions(&mut self, actions: &[(i32, SignalAction)]) -> Result<(), BuildError> {
-        let scratch = self.foothold.scratch();
-        for signal in (1..=64).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal)) {
-            let action = actions.iter().find(|(number, _)| *number == signal);
-            self.put(0, &action.map(|(_, action)| *action).unwrap_or_default().to_bytes())?;
-            let args = [u64::from(signal.unsigned_abs()), scratch, 0, 8, 0, 0];
-            self.remote.must("setting a signal action", libc::SYS_rt_sigaction, args)?;
-        }
-        Ok(())
-    }
-
-    /// Registers for the membarrier commands that were registered before: they belong to the memory map and are new.
-    pub(crate) fn membarrier(&mut self, registrations: u32) -> Result<(), BuildError> {
-        for (registered, command) in MEMBARRIERS {
-            if registrations & registered != 0 {
-                self.remote.must(
-                    "registering a membarrier",
-                    libc::SYS_membarrier,
-                    [command, 0, 0, 0, 0, 0],
-                )?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Queues signals to the thread itself or to its process: from oneself every `si_code` is allowed.
-    pub(crate) fn queue_signals(
-        &mut self,
-        nr: i64,
-        to: &[u64],
-        signals: &[Vec<u8>],
-    ) -> Result<(), BuildError> {
-        for info in signals {
-            let mut number = [0; 4];
-            number.copy_from_slice(&info[..4]);
-            self.put(0, info)?;
-            let mut args = [0; 6];
-            args[..to.len()].copy_from_slice(to);
-            args[to.len()] = u64::from(u32::from_le_bytes(number));
-            args[to.len() + 1] = self.foothold.scratch();
-            self.remote.must("queueing a signal again", nr, args)?;
-        }
-        Ok(())
-    }
-
-    /// Per-thread registrations and pending signals.
-    pub(crate) fn thread(&mut self, pid: u32, thread: &ThreadImage) -> Result<(), BuildError> {
-        let rseq = thread.rseq;
-        if rseq.pointer != 0 {
-            let args = [rseq.pointer, u64::from(rseq.size), 0, u64::from(rseq.signature), 0, 0];
-            self.remote.must("registering rseq", libc::SYS_rseq, args)?;
-        }
-        let (head, length) = thread.robust;
-        if head != 0 {
-            self.remote.must(
-                "setting the robust list",
-                libc::SYS_set_robust_list,
-                [head, length, 0, 0, 0, 0],
-            )?;
-        }
-        let args = [thread.tid_address, 0, 0, 0, 0, 0];
-        self.remote.must("setting the thread id address", libc::SYS_set_tid_address, args)?;
-        let (pointer, flags, size) = thread.alternate_stack;
-        let words = [pointer, u64::from(flags.unsigned_abs()), size];
-        self.put(0, &words.map(u64::to_le_bytes).concat())?;
-        let args = [self.foothold.scratch(), 0, 0, 0, 0, 0];
-        self.remote.must("setting the alternate signal stack", libc::SYS_sigaltstack, args)?;
-        let to = [u64::from(pid), u64::from(thread.tid)];
-        self.queue_signals(libc::SYS_rt_tgsigqueueinfo, &to, &thread.pending)
-    }
-
     /// Writes what the kernel says of a clock to where home's vdso reads it.
     fn tell(&mut self, at: u64, datum: Datum) -> Result<(), BuildError> {
         let Some((call, clock)) = datum.question() else { return Ok(()) };
@@ -298,10 +180,6 @@ impl Work<'_> {
         }
         Err(BuildError::Spawn { pid: tid, errno: Errno(libc::EEXIST) })
     }
-
-    pub(crate) fn put(&self, at: u64, data: &[u8]) -> Result<(), BuildError> {
-        Ok(self.memory.write_all_at(data, self.foothold.scratch() + at)?)
-    }
 }
 
 impl FilterInstruction {
@@ -323,16 +201,6 @@ fn outer_tid(outer: u32, tid: u32) -> Result<u32, BuildError> {
     Err(TraceError::Died(tid).into())
 }
 
-const AUXV_AT: u64 = 512;
 const FILTER_AT: u64 = 64;
 const CLONE_ARGS_BYTES: u64 = 88;
 const TAKEN_RETRIES: u32 = 10_000;
-const COMMAND_BYTES_MAX: usize = 15;
-const PR_SET_MM: u64 = 35;
-const PR_SET_MM_MAP: u64 = 14;
-/// `sizeof(struct prctl_mm_map)`.
-const MM_MAP_BYTES: u64 = 104;
-/// `exe_fd = -1` in the upper half of the last word: the executable's link stays as it is.
-const NO_EXE: u64 = 0xffff_ffff << 32;
-/// Bits of `MEMBARRIER_CMD_GET_REGISTRATIONS` are the registering commands themselves (linux/membarrier.h).
-const MEMBARRIERS: [(u32, u64); 4] = [(1 << 2, 1 << 2), (1 << 4, 1 << 4), (1 << 6, 1 << 6), (1 << 8, 1 << 8)];

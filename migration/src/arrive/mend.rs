@@ -8,7 +8,9 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-use crate::arrive::vessel::{BuildError, advise, map};
+use crate::arrive::mappings::{map, restore, stand_in};
+use crate::arrive::vessel::BuildError;
+use crate::process::batch::Batch;
 use crate::process::remote::{Remote, moving};
 use crate::procfs;
 use crate::sys::pagemap::{self, PRESENT, Query, SWAPPED, ZERO};
@@ -22,18 +24,17 @@ use crate::travel::pages;
 pub(crate) fn whole(remote: &mut Remote<'_>, pid: u32, layout: &Layout) -> Result<(), BuildError> {
     let starts: Vec<u64> = procfs::maps(pid)?.into_iter().map(|map| map.start).collect();
     let is_broken = |vma: &&Vma| {
-        vma.backing == Backing::Zero && starts.iter().any(|start| vma.start < *start && *start < vma.end)
+        let next = starts.get(starts.partition_point(|start| *start <= vma.start));
+        vma.backing == Backing::Zero && next.is_some_and(|start| *start < vma.end)
     };
     layout.vmas.iter().filter(is_broken).try_for_each(|vma| make_anew(remote, pid, vma))
 }
 
 fn make_anew(remote: &mut Remote<'_>, pid: u32, vma: &Vma) -> Result<(), BuildError> {
     let at = WORKSHOP + vma.start % ALIGN;
-    let protection = (libc::PROT_READ | libc::PROT_WRITE).unsigned_abs();
-    map(
-        remote,
-        &Vma { start: at, end: at + vma.len(), protection, advice: Default::default(), ..vma.clone() },
-    )?;
+    let mut room = Batch::default();
+    map(&mut room, &stand_in(vma, at..at + vma.len()));
+    room.run(remote)?;
     let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
     let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
     let content = Query { inverted: ZERO, mask: ZERO, any_of: PRESENT | SWAPPED, ..Query::default() };
@@ -52,10 +53,10 @@ fn make_anew(remote: &mut Remote<'_>, pid: u32, vma: &Vma) -> Result<(), BuildEr
             rest = behind;
         }
     }
-    remote.must("moving mended memory", libc::SYS_mremap, moving(at, vma.len(), vma.start))?;
-    let args = [vma.start, vma.len(), u64::from(vma.protection), 0, 0, 0];
-    remote.must("protecting", libc::SYS_mprotect, args)?;
-    Ok(advise(remote, vma)?)
+    let mut batch = Batch::default();
+    batch.must("moving mended memory", libc::SYS_mremap, moving(at, vma.len(), vma.start));
+    restore(&mut batch, vma);
+    Ok(batch.run(remote).map(drop)?)
 }
 
 /// Below the foothold's candidates and what is staged, where programs map nothing.

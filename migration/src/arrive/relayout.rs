@@ -1,7 +1,6 @@
 //! From the mappings that a process has to those that it must have, without losing the pages of those that stay.
 
-use crate::process::remote::Remote;
-use crate::process::tracee::TraceError;
+use crate::process::batch::Batch;
 use crate::travel::image::{Backing, Vma};
 
 /// A mapping that is there.
@@ -59,18 +58,18 @@ pub(crate) enum Step {
 
 impl Step {
     /// Makes the change, except for new memory, which each side has its own way to map: that is returned.
-    pub(crate) fn change(self, remote: &mut Remote<'_>) -> Result<Option<Vma>, TraceError> {
+    pub(crate) fn change(self, batch: &mut Batch) -> Option<Vma> {
         match self {
             Step::Unmap(start, end) => {
-                remote.must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0])?;
+                batch.must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0]);
             }
             Step::Protect(start, end, protection) => {
                 let args = [start, end - start, u64::from(protection), 0, 0, 0];
-                remote.must("protecting", libc::SYS_mprotect, args)?;
+                batch.must("protecting", libc::SYS_mprotect, args);
             }
-            Step::Map(vma) => return Ok(Some(vma)),
+            Step::Map(vma) => return Some(vma),
         }
-        Ok(None)
+        None
     }
 }
 
@@ -80,7 +79,9 @@ pub(crate) fn plan(held: &[Held], wanted: &[Vma]) -> Vec<Step> {
     let mut steps = Vec::new();
     for there in held {
         let mut at = there.start;
-        for vma in wanted.iter().filter(|vma| Kind::from(*vma) == there.kind) {
+        let later = wanted[wanted.partition_point(|vma| vma.end <= there.start)..].iter();
+        for vma in later.take_while(|vma| vma.start < there.end).filter(|vma| Kind::from(*vma) == there.kind)
+        {
             let (start, end) = (vma.start.max(at), vma.end.min(there.end));
             if start >= end {
                 continue;
@@ -99,8 +100,10 @@ pub(crate) fn plan(held: &[Held], wanted: &[Vma]) -> Vec<Step> {
     }
     for vma in wanted {
         let mut at = vma.start;
-        let same = held.iter().filter(|there| there.kind == Kind::from(vma));
-        for there in same.filter(|there| there.start < vma.end && vma.start < there.end) {
+        let later = held[held.partition_point(|there| there.end <= vma.start)..].iter();
+        for there in
+            later.take_while(|there| there.start < vma.end).filter(|there| there.kind == Kind::from(vma))
+        {
             if at < there.start {
                 steps.push(Step::Map(vma.part(at, there.start)));
             }

@@ -12,7 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 
-use crate::arrive::vessel::advise;
+use crate::arrive::mappings::advise;
+use crate::process::batch::Batch;
 use crate::process::remote::Remote;
 use crate::process::tracee::TraceError;
 use crate::travel::image::{Backing, Vma};
@@ -103,12 +104,19 @@ impl SharedMemory {
         Some((self.lock().get(part)?.number, offset % PART_BYTES))
     }
 
-    /// Maps a part of it in a process, over whatever is there if that is to be replaced.
+    /// Maps a part of it in a process, over whatever is there.
     ///
     /// # Errors
     /// When the process dies or its kernel refuses.
-    pub fn map(&self, remote: &mut Remote<'_>, vma: &Vma, replaces: bool) -> Result<(), TraceError> {
-        let Backing::Shared { memory, offset, writes } = vma.backing else { return Ok(()) };
+    pub fn map(&self, remote: &mut Remote<'_>, vma: &Vma) -> Result<(), TraceError> {
+        let mut batch = Batch::default();
+        self.add_mapping(&mut batch, vma, true);
+        batch.run(remote).map(drop)
+    }
+
+    /// Adds the calls that map a part of it, over whatever is there if that is to be replaced.
+    pub(crate) fn add_mapping(&self, batch: &mut Batch, vma: &Vma, replaces: bool) {
+        let Backing::Shared { memory, offset, writes } = vma.backing else { return };
         // What nobody has told of does not lie anywhere: the kernel refuses it.
         let start = self.place(memory).map_or(u64::MAX, |place| place.start);
         let how = if replaces { libc::MAP_FIXED } else { libc::MAP_FIXED_NOREPLACE };
@@ -117,8 +125,8 @@ impl SharedMemory {
         let descriptor = if writes { WRITABLE } else { READABLE };
         let file = u64::from(descriptor.unsigned_abs());
         let args = [vma.start, vma.len(), vma.protection.into(), flags, file, start.saturating_add(offset)];
-        remote.must("mapping shared memory", libc::SYS_mmap, args)?;
-        advise(remote, vma)
+        batch.must("mapping shared memory", libc::SYS_mmap, args);
+        advise(batch, vma);
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Memory>> {

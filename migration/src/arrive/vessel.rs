@@ -7,21 +7,23 @@ use std::os::unix::fs::FileExt;
 
 use crate::arrive::confinement::confine;
 use crate::arrive::init::FamilyInit;
+use crate::arrive::mappings::{advise, drop_pages, guard, map};
 use crate::arrive::mend;
 use crate::arrive::relayout::{Held, plan};
 use crate::arrive::sharing::SharedMemory;
 use crate::cpu::Unfit;
 use crate::leave::freeze::FrozenThread;
+use crate::process::batch::Batch;
 use crate::process::foothold::{Foothold, SCRATCH_BYTES};
 use crate::process::landing::TRAP_CODE;
 use crate::process::remote::Remote;
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 use crate::procfs;
-use crate::sys::pagemap;
+
 use crate::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers};
 use crate::sys::wait::Event;
 use crate::sys::{Errno, pidfd, spawn, uffd};
-use crate::travel::image::{Advice, Backing, Layout, SpecialVma, Vma};
+use crate::travel::image::{Backing, Layout, SpecialVma, Vma};
 use crate::travel::pages::Run;
 use crate::vdso::{self, Site, Vdso, place};
 
@@ -109,9 +111,9 @@ impl Vessel {
         clear(&mut remote, outer, foothold)?;
         let site = Site { outer, memory: &memory, foothold };
         let vdso = place(&mut remote, &site, &layout.special, home)?;
-        for vma in &layout.vmas {
-            map_any(&mut remote, vma, init.shared())?;
-        }
+        let mut batch = Batch::default();
+        layout.vmas.iter().for_each(|vma| map_any(&mut batch, vma, init.shared()));
+        batch.run(&mut remote)?;
         let uffd = open_uffd(&mut remote, &pidfd)?;
         confine(&mut remote, (&memory, foothold), init.user())?;
         for vma in layout.vmas.iter().filter(|vma| vma.backing == Backing::Home) {
@@ -139,17 +141,19 @@ impl Vessel {
     ) -> Result<Vessel, BuildError> {
         let mut remote = Remote::trapping(waiter, self.leader, self.foothold.code())?;
         let held: Vec<Held> = self.layout.vmas.iter().map(Held::from).collect();
+        let (mut batch, mut new) = (Batch::default(), Vec::new());
         for step in plan(&held, &layout.vmas) {
-            let Some(vma) = step.change(&mut remote)? else { continue };
-            map_any(&mut remote, &vma, &self.shared)?;
-            if vma.backing == Backing::Home {
-                watch(&self.uffd, &vma)?;
-            }
+            let Some(vma) = step.change(&mut batch) else { continue };
+            map_any(&mut batch, &vma, &self.shared);
+            new.push(vma);
         }
-        for vma in layout.vmas.iter().filter(|vma| !self.layout.vmas.contains(vma)) {
-            advise(&mut remote, vma)?;
-        }
-        drop_pages(&mut remote, gone)?;
+        let before = &self.layout.vmas;
+        let is_known =
+            |vma: &Vma| before.get(before.partition_point(|known| known.start < vma.start)) == Some(vma);
+        layout.vmas.iter().filter(|vma| !is_known(vma)).for_each(|vma| advise(&mut batch, vma));
+        drop_pages(&mut batch, gone);
+        batch.run(&mut remote)?;
+        new.iter().filter(|vma| vma.backing == Backing::Home).try_for_each(|vma| watch(&self.uffd, vma))?;
         if still {
             mend::whole(&mut remote, self.outer, &layout)?;
             guard(&mut remote, &layout)?;
@@ -186,10 +190,10 @@ impl Vessel {
 }
 
 /// Maps one VMA, from whatever it is.
-fn map_any(remote: &mut Remote<'_>, vma: &Vma, shared: &SharedMemory) -> Result<(), TraceError> {
+fn map_any(batch: &mut Batch, vma: &Vma, shared: &SharedMemory) {
     match vma.backing {
-        Backing::Shared { .. } => shared.map(remote, vma, false),
-        Backing::Zero | Backing::Stack | Backing::Home => map(remote, vma),
+        Backing::Shared { .. } => shared.add_mapping(batch, vma, false),
+        Backing::Zero | Backing::Stack | Backing::Home => map(batch, vma),
     }
 }
 
@@ -197,31 +201,6 @@ fn watch(uffd: &OwnedFd, vma: &Vma) -> Result<(), BuildError> {
     uffd::register(uffd.as_fd(), vma.start, vma.len(), uffd::Watch::MissingAndWrites)
         .map_err(BuildError::Descriptor)
 }
-
-/// Makes pages as if they had never been written.
-pub(crate) fn drop_pages(remote: &mut Remote<'_>, gone: &[Run]) -> Result<(), TraceError> {
-    for run in gone {
-        let args = [run.start, run.bytes() as u64, libc::MADV_DONTNEED as u64, 0, 0, 0];
-        remote.must("dropping pages", libc::SYS_madvise, args)?;
-    }
-    Ok(())
-}
-
-/// Has these pages fault again, if this kernel tells them from others: otherwise the program could not leave again. It runs
-/// as well without.
-pub(crate) fn guard(remote: &mut Remote<'_>, layout: &Layout) -> Result<(), TraceError> {
-    if pagemap::guard() == 0 {
-        return Ok(());
-    }
-    for run in &layout.guards {
-        let args = [run.start, run.bytes() as u64, GUARD_INSTALL, 0, 0, 0];
-        let _ = remote.call(libc::SYS_madvise, args)?;
-    }
-    Ok(())
-}
-
-/// `MADV_GUARD_INSTALL` (Linux 6.13), which the libc crate does not have yet.
-const GUARD_INSTALL: u64 = 102;
 
 /// The pid of a process, as this process sees it, from its descriptor.
 fn pid_behind(pidfd: &OwnedFd) -> io::Result<u32> {
@@ -292,38 +271,6 @@ fn clear(remote: &mut Remote<'_>, outer: u32, foothold: Foothold) -> Result<(), 
                 [map.start, map.end - map.start, 0, 0, 0, 0],
             )?;
         }
-    }
-    Ok(())
-}
-
-/// Maps one VMA as private anonymous memory, whatever it is at home.
-pub(crate) fn map(remote: &mut Remote<'_>, vma: &Vma) -> Result<(), TraceError> {
-    let mut flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
-    if vma.backing == Backing::Stack {
-        flags |= libc::MAP_GROWSDOWN | libc::MAP_STACK;
-    }
-    if vma.advice.no_reserve {
-        flags |= libc::MAP_NORESERVE;
-    }
-    let protection = u64::from(vma.protection);
-    let args = [vma.start, vma.len(), protection, flags as u64, u64::MAX, 0];
-    remote.must("mapping memory", libc::SYS_mmap, args)?;
-    advise(remote, vma)
-}
-
-/// Repeats the advice that the program has given.
-pub(crate) fn advise(remote: &mut Remote<'_>, vma: &Vma) -> Result<(), TraceError> {
-    let Advice { dont_fork, wipe_on_fork, dont_dump, huge, no_huge, no_reserve: _, locked: _ } = vma.advice;
-    let wanted = [
-        (dont_fork, libc::MADV_DONTFORK),
-        (wipe_on_fork, libc::MADV_WIPEONFORK),
-        (dont_dump, libc::MADV_DONTDUMP),
-        (huge, libc::MADV_HUGEPAGE),
-        (no_huge, libc::MADV_NOHUGEPAGE),
-    ];
-    for (_, advice) in wanted.into_iter().filter(|(set, _)| *set) {
-        // Advice is not content: a kernel without it loses speed only.
-        let _ = remote.call(libc::SYS_madvise, [vma.start, vma.len(), advice as u64, 0, 0, 0])?;
     }
     Ok(())
 }

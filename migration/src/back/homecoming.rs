@@ -5,12 +5,15 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-use crate::arrive::body::{Work, settle};
+use crate::arrive::body::settle;
+use crate::arrive::mappings::{drop_pages, guard};
 use crate::arrive::mend;
 use crate::arrive::relayout::{Held, Kind, plan};
-use crate::arrive::vessel::{BuildError, drop_pages, guard};
+use crate::arrive::vessel::BuildError;
+use crate::arrive::work::Work;
 use crate::back::staging::Staging;
 use crate::leave::deputize::ShadowThread;
+use crate::process::batch::Batch;
 use crate::process::foothold::Foothold;
 use crate::process::landing::SYSCALL;
 use crate::process::remote::Remote;
@@ -35,17 +38,22 @@ pub fn lay_out(
     waiter: &Waiter,
 ) -> Result<Stopped, BuildError> {
     let mut remote = Remote::trapping(waiter, leader, foothold.code())?;
-    let held = files_only(pid, &mut remote, foothold, staging)?;
+    let (mut batch, mut new) = (Batch::default(), Vec::new());
+    let held = files_only(pid, &mut batch, foothold, staging)?;
     for step in plan(&held, &as_at_home(layout)) {
-        let Some(vma) = step.change(&mut remote)? else { continue };
+        let Some(vma) = step.change(&mut batch) else { continue };
         if vma.backing == Backing::Home {
             let range = format!("{:x}-{:x}", vma.start, vma.end);
             return Err(io::Error::other(format!("home has no file mapped at {range}")).into());
         }
-        staging.place(&mut remote, &vma)?;
+        new.push(vma);
     }
+    batch.run(&mut remote)?;
+    staging.place(&mut remote, &new)?;
     staging.clear(&mut remote)?;
-    drop_pages(&mut remote, gone)?;
+    let mut drops = Batch::default();
+    drop_pages(&mut drops, gone);
+    drops.run(&mut remote)?;
     mend::whole(&mut remote, pid, layout)?;
     guard(&mut remote, layout)?;
     Ok(remote.release()?)
@@ -62,7 +70,7 @@ fn as_at_home(layout: &Layout) -> Vec<Vma> {
 /// Leaves nothing mapped but files, which are as their files again, and what is staged; returns the files' mappings.
 fn files_only(
     pid: u32,
-    remote: &mut Remote<'_>,
+    batch: &mut Batch,
     foothold: Foothold,
     staging: &Staging,
 ) -> Result<Vec<Held>, BuildError> {
@@ -73,12 +81,12 @@ fn files_only(
             continue;
         }
         if inode == 0 {
-            remote.must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0])?;
+            batch.must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0]);
             continue;
         }
         // Copies made while calls wrote to program memory at home; a locked mapping keeps them.
         let args = [start, end - start, libc::MADV_DONTNEED as u64, 0, 0, 0];
-        let _ = remote.call(libc::SYS_madvise, args)?;
+        batch.attempt(libc::SYS_madvise, args);
         held.push(Held { start, end, protection, kind: Kind::FromHome });
     }
     Ok(held)
@@ -102,9 +110,7 @@ pub fn let_go(
         let remote = Remote::trapping(waiter, task, foothold.code())?;
         let mut work = Work { remote, memory: open()?, foothold };
         if tid == pid {
-            work.identity(&image.mm, &image.command)?;
-            work.actions(&image.actions)?;
-            work.membarrier(image.membarrier)?;
+            work.process(image)?;
         }
         let thread = image.threads.iter().find(|thread| thread.tid == tid).ok_or(TraceError::Died(tid))?;
         work.thread(pid, thread)?;

@@ -10,8 +10,9 @@
 
 use rangemap::RangeSet;
 
-use crate::addresses::staged;
-use crate::arrive::vessel::{advise, map};
+use crate::addresses::{staged, unstaged};
+use crate::arrive::mappings::{map, restore, stand_in};
+use crate::process::batch::Batch;
 use crate::process::remote::{Remote, moving};
 use crate::process::tracee::TraceError;
 use crate::travel::image::{Backing, Layout, Vma};
@@ -48,44 +49,52 @@ impl Staging {
     /// # Errors
     /// When the deputy dies, or the program itself uses the staging range.
     pub fn extend(&mut self, remote: &mut Remote<'_>, layout: &Layout) -> Result<(), TraceError> {
+        let mut batch = Batch::default();
         layout
             .vmas
             .iter()
             .filter(|vma| vma.backing == Backing::Zero)
-            .try_for_each(|vma| self.stage(remote, vma))
+            .for_each(|vma| self.stage(&mut batch, vma));
+        batch.run(remote).map(drop)
     }
 
-    fn stage(&mut self, remote: &mut Remote<'_>, vma: &Vma) -> Result<(), TraceError> {
+    fn stage(&mut self, batch: &mut Batch, vma: &Vma) {
         let missing: Vec<_> = self.staged.gaps(&(vma.start..vma.end)).collect();
         for part in missing {
             let Some(start) = staged(&part) else { continue };
-            let end = start + (part.end - part.start);
-            let protection = (libc::PROT_READ | libc::PROT_WRITE).unsigned_abs();
-            map(remote, &Vma { start, end, protection, advice: Default::default(), ..vma.clone() })?;
+            map(batch, &stand_in(vma, start..start + (part.end - part.start)));
             self.staged.insert(part);
         }
-        Ok(())
     }
 
-    /// Gives a mapping its memory: if some of it is staged, all of it is moved there.
+    /// Gives each mapping its memory: if some of it is staged, all of it is moved there.
     ///
     /// # Errors
     /// When the deputy dies.
-    pub(crate) fn place(&mut self, remote: &mut Remote<'_>, vma: &Vma) -> Result<(), TraceError> {
-        let range = vma.start..vma.end;
-        let at = staged(&range).filter(|_| vma.backing == Backing::Zero && self.staged.overlaps(&range));
-        let Some(at) = at else { return map(remote, vma) };
-        self.stage(remote, vma)?;
-        // Room that was made at different times is one mapping, unless the kernel had a reason against it.
-        let (size, to) = (vma.len(), vma.start);
-        let moved = remote.call(libc::SYS_mremap, moving(at, size, to))?;
-        if moved.is_err() {
-            self.move_by_parts(remote, at, vma)?;
+    pub(crate) fn place(&mut self, remote: &mut Remote<'_>, vmas: &[Vma]) -> Result<(), TraceError> {
+        let [mut room, mut moves, mut rest]: [Batch; 3] = Default::default();
+        let mut moved = Vec::new();
+        for vma in vmas {
+            let range = vma.start..vma.end;
+            match staged(&range).filter(|_| vma.backing == Backing::Zero && self.staged.overlaps(&range)) {
+                Some(at) => {
+                    self.stage(&mut room, vma);
+                    moves.attempt(libc::SYS_mremap, moving(at, vma.len(), vma.start));
+                    restore(&mut rest, vma);
+                    moved.push((at, vma));
+                }
+                None => map(&mut rest, vma),
+            }
         }
-        self.staged.remove(range);
-        let args = [to, size, u64::from(vma.protection), 0, 0, 0];
-        remote.must("protecting", libc::SYS_mprotect, args)?;
-        advise(remote, vma)
+        room.run(remote)?;
+        for ((at, vma), result) in moved.into_iter().zip(moves.run(remote)?) {
+            // Room that was made at different times is one mapping, unless the kernel had a reason against it.
+            if result.is_err() {
+                self.move_by_parts(remote, at, vma)?;
+            }
+            self.staged.remove(vma.start..vma.end);
+        }
+        rest.run(remote).map(drop)
     }
 
     /// Page by page in the worst case: nothing of it may be lost.
@@ -121,7 +130,7 @@ impl Staging {
     /// Whether something is staged at this address.
     #[must_use]
     pub fn holds(&self, address: u64) -> bool {
-        self.pieces().iter().any(|piece| (piece.at..piece.at + (piece.end - piece.start)).contains(&address))
+        unstaged(address).is_some_and(|address| self.staged.contains(&address))
     }
 }
 

@@ -6,10 +6,11 @@
 use std::fs::{File, OpenOptions};
 use std::io;
 
-use crate::arrive::body::Work;
 use crate::arrive::vessel::{BuildError, occupy};
+use crate::arrive::work::Work;
 use crate::leave::freeze::Frozen;
 use crate::leave::unused::UnusedMemory;
+use crate::process::batch::Batch;
 use crate::process::foothold::{Foothold, SLOT_BYTES};
 use crate::process::landing::HealingArea;
 use crate::process::remote::Remote;
@@ -107,19 +108,21 @@ fn give_back(
         std::mem::replace(&mut leader.task, crate::process::tracee::Running::attached(leader.tid).stopped());
     let mask = task.mask()?;
     let mut remote = Remote::trapping(waiter, task, foothold.code())?;
+    let mut batch = Batch::default();
     for (start, end, keep) in drops(&image.layout, image.mm.arg_start) {
         if keep {
             let args = [start, end - start, libc::MADV_DONTNEED as u64, 0, 0, 0];
             // A locked mapping refuses the advice: its copies stay, which costs memory and nothing else.
-            let _ = remote.call(libc::SYS_madvise, args)?;
+            batch.attempt(libc::SYS_madvise, args);
         } else {
-            unused.take(&mut remote, start..end)?;
+            unused.take(&mut remote, &mut batch, start..end)?;
         }
     }
     for page in area.pages() {
         // In a file mapping it has gone with the other copies; a former one may be in memory that is unmapped.
-        let _ = remote.call(libc::SYS_madvise, [page, PAGE, libc::MADV_DONTNEED as u64, 0, 0, 0])?;
+        batch.attempt(libc::SYS_madvise, [page, PAGE, libc::MADV_DONTNEED as u64, 0, 0, 0]);
     }
+    batch.run(&mut remote)?;
     let task = remote.release()?;
     task.set_mask(mask)?;
     leader.task = task;

@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use crate::addresses::STAGED_LOW;
+use crate::process::batch::Batch;
 use crate::process::foothold::Foothold;
 use crate::process::remote::{Remote, moving};
 use crate::process::tracee::TraceError;
@@ -42,11 +43,17 @@ impl UnusedMemory {
         UnusedMemory { room: room.unwrap_or(0..0), ..UnusedMemory::default() }
     }
 
-    /// Takes a range out of the deputy's way: small ones, and those that cannot be moved, are unmapped at once.
-    pub(crate) fn take(&mut self, remote: &mut Remote<'_>, from: Range<u64>) -> Result<(), TraceError> {
+    /// Takes a range out of the deputy's way: one that cannot be moved is unmapped at once, a small one with the batch.
+    pub(crate) fn take(
+        &mut self,
+        remote: &mut Remote<'_>,
+        batch: &mut Batch,
+        from: Range<u64>,
+    ) -> Result<(), TraceError> {
         let size = from.end - from.start;
         if size < MOVED_BYTES_MIN || self.room.end - self.room.start < size {
-            return unmap(remote, &from);
+            batch.attempt(libc::SYS_munmap, [from.start, size, 0, 0, 0, 0]);
+            return Ok(());
         }
         let place = self.room.start..self.room.start + size;
         let moved = remote.call(libc::SYS_mremap, moving(from.start, size, place.start))?;

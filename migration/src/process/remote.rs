@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use crate::process::landing::{HealingArea, Landing, TRAP_BYTES, TRAP_CODE};
@@ -130,7 +131,7 @@ impl<'w> Remote<'w> {
     pub fn call(&mut self, nr: i64, args: [u64; 6]) -> Result<Result<u64, Errno>, TraceError> {
         let Some(task) = self.task.take() else { return Err(TraceError::Died(0)) };
         let [rdi, rsi, rdx, r10, r8, r9] = args;
-        let (Landing::Stepped(rip) | Landing::Trap(rip)) = self.landing;
+        let rip = self.landing_at();
         let rax = nr.cast_unsigned();
         let entered = Registers { rax, rdi, rsi, rdx, r10, r8, r9, rip, orig_rax: NO_CALL, ..self.registers };
         task.set_registers(&entered)?;
@@ -143,10 +144,27 @@ impl<'w> Remote<'w> {
         };
         let result = task.registers()?.rax.cast_signed();
         self.task = Some(task);
-        Ok(match result {
-            -4095..=-1 => Err(Errno(i32::try_from(-result).unwrap_or(libc::EIO))),
-            value => Ok(value.cast_unsigned()),
-        })
+        Ok(outcome(result))
+    }
+
+    /// The address of the `syscall` instruction that makes its calls.
+    pub(crate) fn landing_at(&self) -> u64 {
+        let (Landing::Stepped(at) | Landing::Trap(at)) = self.landing;
+        at
+    }
+
+    /// Runs code that finds the bounds of its data in `rbx` and `rbp`, and ends in the trap of the landing.
+    pub(crate) fn execute(&mut self, rip: u64, data: Range<u64>) -> Result<(), TraceError> {
+        let task = self.task.take().ok_or(TraceError::Died(0))?;
+        task.set_registers(&Registers {
+            rip,
+            rbx: data.start,
+            rbp: data.end,
+            orig_rax: NO_CALL,
+            ..self.registers
+        })?;
+        self.task = Some(self.until(task, Resume::Cont, Event::Signal(libc::SIGTRAP))?);
+        Ok(())
     }
 
     /// [`Remote::call`] for a call that must succeed.
@@ -228,6 +246,14 @@ impl<'w> Remote<'w> {
         }
         // A body that has made the page of the code unusable: each try ends with a fault.
         Err(TraceError::Kernel { what: "an injected call", tid: task.tid(), errno: Errno(libc::EFAULT) })
+    }
+}
+
+/// What a raw result of the kernel means.
+pub(crate) fn outcome(result: i64) -> Result<u64, Errno> {
+    match result {
+        -4095..=-1 => Err(Errno(i32::try_from(-result).unwrap_or(libc::EIO))),
+        value => Ok(value.cast_unsigned()),
     }
 }
 

@@ -1,0 +1,93 @@
+//! The calls that give a process a mapping, and all that its program has said about it.
+
+use std::ops::Range;
+
+use crate::process::batch::Batch;
+use crate::process::remote::Remote;
+use crate::process::tracee::TraceError;
+use crate::sys::pagemap;
+use crate::travel::image::{Advice, Backing, Layout, Vma};
+use crate::travel::pages::Run;
+
+/// Maps one VMA as private anonymous memory, whatever it is at home.
+pub(crate) fn map(batch: &mut Batch, vma: &Vma) {
+    let mut flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
+    if vma.backing == Backing::Stack {
+        flags |= libc::MAP_GROWSDOWN | libc::MAP_STACK;
+    }
+    if vma.advice.no_reserve {
+        flags |= libc::MAP_NORESERVE;
+    }
+    let protection = u64::from(vma.protection);
+    let args = [vma.start, vma.len(), protection, flags as u64, u64::MAX, 0];
+    batch.must("mapping memory", libc::SYS_mmap, args);
+    advise(batch, vma);
+}
+
+/// Writable room elsewhere for the content of a mapping. The kernel refuses more of that than the machine has, unless it is told
+/// to reserve nothing: so it is for sparse memory, and for large reservations of addresses.
+pub(crate) fn stand_in(vma: &Vma, Range { start, end }: Range<u64>) -> Vma {
+    let is_reservation =
+        vma.protection & libc::PROT_WRITE.unsigned_abs() == 0 && vma.len() >= RESERVATION_BYTES_MIN;
+    let advice = Advice { no_reserve: vma.advice.no_reserve || is_reservation, ..Advice::default() };
+    let protection = (libc::PROT_READ | libc::PROT_WRITE).unsigned_abs();
+    Vma { start, end, protection, advice, backing: vma.backing }
+}
+
+/// Gives a stand-in that has moved to its place the protection and the advice of the mapping.
+pub(crate) fn restore(batch: &mut Batch, vma: &Vma) {
+    batch.must("protecting", libc::SYS_mprotect, [vma.start, vma.len(), vma.protection.into(), 0, 0, 0]);
+    advise(batch, vma);
+}
+
+/// Repeats the advice that the program has given.
+pub(crate) fn advise(batch: &mut Batch, vma: &Vma) {
+    let Advice { dont_fork, wipe_on_fork, dont_dump, huge, no_huge, no_reserve: _, locked: _ } = vma.advice;
+    let wanted = [
+        (dont_fork, libc::MADV_DONTFORK),
+        (wipe_on_fork, libc::MADV_WIPEONFORK),
+        (dont_dump, libc::MADV_DONTDUMP),
+        (huge, libc::MADV_HUGEPAGE),
+        (no_huge, libc::MADV_NOHUGEPAGE),
+    ];
+    for (_, advice) in wanted.into_iter().filter(|(set, _)| *set) {
+        // Advice is not content: a kernel without it loses speed only.
+        batch.attempt(libc::SYS_madvise, [vma.start, vma.len(), advice as u64, 0, 0, 0]);
+    }
+}
+
+/// Locks what was locked, as far as the limits here allow it. That comes last, since locked pages cannot be dropped, and touches
+/// no page, since some may have to be fetched.
+pub(crate) fn lock(batch: &mut Batch, layout: &Layout) {
+    for vma in layout.vmas.iter().filter(|vma| vma.advice.locked) {
+        batch.attempt(libc::SYS_mlock2, [vma.start, vma.len(), libc::MLOCK_ONFAULT.into(), 0, 0, 0]);
+    }
+}
+
+/// Makes pages as if they had never been written.
+pub(crate) fn drop_pages(batch: &mut Batch, gone: &[Run]) {
+    for run in gone {
+        let args = [run.start, run.bytes() as u64, libc::MADV_DONTNEED as u64, 0, 0, 0];
+        batch.must("dropping pages", libc::SYS_madvise, args);
+    }
+}
+
+/// Has these pages fault again, if this kernel tells them from others: otherwise the program could not leave again. It runs
+/// as well without.
+pub(crate) fn guard(remote: &mut Remote<'_>, layout: &Layout) -> Result<(), TraceError> {
+    if pagemap::guard() == 0 {
+        return Ok(());
+    }
+    let mut batch = Batch::default();
+    for run in &layout.guards {
+        let args = [run.start, run.bytes() as u64, GUARD_INSTALL, 0, 0, 0];
+        batch.attempt(libc::SYS_madvise, args);
+    }
+    batch.run(remote).map(drop)
+}
+
+/// `MADV_GUARD_INSTALL` (Linux 6.13), which the libc crate does not have yet.
+const GUARD_INSTALL: u64 = 102;
+
+/// Any machine lets a process map less.
+const RESERVATION_BYTES_MIN: u64 = 1 << 30;

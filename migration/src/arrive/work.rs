@@ -1,0 +1,139 @@
+//! Giving a process and its threads what the kernel kept about them elsewhere, at a guest and at home alike.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+
+use crate::arrive::mappings;
+use crate::arrive::vessel::BuildError;
+use crate::process::batch::Batch;
+use crate::process::foothold::Foothold;
+use crate::process::remote::Remote;
+use crate::travel::image::{MmFields, ProcessImage, SignalAction, ThreadImage};
+
+/// Calls into a process that homing holds, with memory for their arguments.
+#[derive(Debug)]
+pub struct Work<'w> {
+    /// The thread that makes the calls.
+    pub remote: Remote<'w>,
+    /// `/proc/PID/mem`.
+    pub memory: fs::File,
+    /// Where scratch memory is.
+    pub foothold: Foothold,
+}
+
+impl Work<'_> {
+    /// All that belongs to the process as a whole; for its first thread.
+    pub(crate) fn process(&mut self, image: &ProcessImage) -> Result<(), BuildError> {
+        self.identity(&image.mm, &image.command)?;
+        let mut batch = Batch::default();
+        self.actions(&mut batch, &image.actions)?;
+        // They belong to the memory map, which is new.
+        for command in MEMBARRIERS.into_iter().filter(|command| image.membarrier & command != 0) {
+            batch.must("registering a membarrier", libc::SYS_membarrier, [command.into(), 0, 0, 0, 0, 0]);
+        }
+        mappings::lock(&mut batch, &image.layout);
+        batch.run(&mut self.remote)?;
+        self.queue_signals(libc::SYS_rt_sigqueueinfo, &[image.pid.into()], &image.pending)
+    }
+
+    /// The addresses and the name that `/proc` and `ps` show, and the break.
+    fn identity(&mut self, mm: &MmFields, command: &str) -> Result<(), BuildError> {
+        let auxv_at = self.foothold.scratch() + AUXV_AT;
+        let fields = [
+            mm.start_code,
+            mm.end_code,
+            mm.start_data,
+            mm.end_data,
+            mm.start_brk,
+            mm.brk,
+            mm.start_stack,
+            mm.arg_start,
+            mm.arg_end,
+            mm.env_start,
+            mm.env_end,
+            auxv_at,
+            mm.auxv.len() as u64 | NO_EXE,
+        ];
+        self.put(0, &fields.map(u64::to_le_bytes).concat())?;
+        self.put(AUXV_AT, &mm.auxv)?;
+        let scratch = self.foothold.scratch();
+        let args = [PR_SET_MM, PR_SET_MM_MAP, scratch, MM_MAP_BYTES, 0, 0];
+        self.remote.must("setting the memory map's fields", libc::SYS_prctl, args)?;
+        let mut name = command.as_bytes().to_vec();
+        name.truncate(COMMAND_BYTES_MAX);
+        name.push(0);
+        self.put(0, &name)?;
+        let args = [libc::PR_SET_NAME as u64, scratch, 0, 0, 0, 0];
+        self.remote.must("setting the name", libc::SYS_prctl, args)?;
+        Ok(())
+    }
+
+    /// All 64 signal actions: the ones named, and the default for every other.
+    fn actions(&self, batch: &mut Batch, actions: &[(i32, SignalAction)]) -> Result<(), BuildError> {
+        let mut all = Vec::new();
+        for signal in (1..=64).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal)) {
+            let args =
+                [u64::from(signal.unsigned_abs()), self.foothold.scratch() + all.len() as u64, 0, 8, 0, 0];
+            batch.must("setting a signal action", libc::SYS_rt_sigaction, args);
+            let action = actions.iter().find(|(number, _)| *number == signal);
+            all.extend(action.map(|(_, action)| *action).unwrap_or_default().to_bytes());
+        }
+        self.put(0, &all)
+    }
+
+    /// Queues signals to the thread itself or to its process: from oneself every `si_code` is allowed.
+    fn queue_signals(&mut self, nr: i64, to: &[u64], signals: &[Vec<u8>]) -> Result<(), BuildError> {
+        for info in signals {
+            let mut number = [0; 4];
+            number.copy_from_slice(&info[..4]);
+            self.put(0, info)?;
+            let mut args = [0; 6];
+            args[..to.len()].copy_from_slice(to);
+            args[to.len()] = u64::from(u32::from_le_bytes(number));
+            args[to.len() + 1] = self.foothold.scratch();
+            self.remote.must("queueing a signal again", nr, args)?;
+        }
+        Ok(())
+    }
+
+    /// Per-thread registrations and pending signals.
+    pub(crate) fn thread(&mut self, pid: u32, thread: &ThreadImage) -> Result<(), BuildError> {
+        let rseq = thread.rseq;
+        if rseq.pointer != 0 {
+            let args = [rseq.pointer, u64::from(rseq.size), 0, u64::from(rseq.signature), 0, 0];
+            self.remote.must("registering rseq", libc::SYS_rseq, args)?;
+        }
+        let (head, length) = thread.robust;
+        if head != 0 {
+            self.remote.must(
+                "setting the robust list",
+                libc::SYS_set_robust_list,
+                [head, length, 0, 0, 0, 0],
+            )?;
+        }
+        let args = [thread.tid_address, 0, 0, 0, 0, 0];
+        self.remote.must("setting the thread id address", libc::SYS_set_tid_address, args)?;
+        let (pointer, flags, size) = thread.alternate_stack;
+        let words = [pointer, u64::from(flags.unsigned_abs()), size];
+        self.put(0, &words.map(u64::to_le_bytes).concat())?;
+        let args = [self.foothold.scratch(), 0, 0, 0, 0, 0];
+        self.remote.must("setting the alternate signal stack", libc::SYS_sigaltstack, args)?;
+        let to = [u64::from(pid), u64::from(thread.tid)];
+        self.queue_signals(libc::SYS_rt_tgsigqueueinfo, &to, &thread.pending)
+    }
+
+    pub(crate) fn put(&self, at: u64, data: &[u8]) -> Result<(), BuildError> {
+        Ok(self.memory.write_all_at(data, self.foothold.scratch() + at)?)
+    }
+}
+
+const AUXV_AT: u64 = 512;
+const COMMAND_BYTES_MAX: usize = 15;
+const PR_SET_MM: u64 = 35;
+const PR_SET_MM_MAP: u64 = 14;
+/// `sizeof(struct prctl_mm_map)`.
+const MM_MAP_BYTES: u64 = 104;
+/// `exe_fd = -1` in the upper half of the last word: the executable's link stays as it is.
+const NO_EXE: u64 = 0xffff_ffff << 32;
+/// Bits of `MEMBARRIER_CMD_GET_REGISTRATIONS` are the registering commands themselves (linux/membarrier.h).
+const MEMBARRIERS: [u32; 4] = [1 << 2, 1 << 4, 1 << 6, 1 << 8];

@@ -1,0 +1,106 @@
+//! Many injected calls for the price of one: a loop in the foothold makes them one after the other.
+//!
+//! Each stop of a traced thread costs two changes of context, many times what `mmap` or `rt_sigaction` takes.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use crate::process::remote::{Remote, outcome};
+use crate::process::tracee::TraceError;
+use crate::sys::Errno;
+
+/// Calls whose arguments do not depend on each other's results.
+#[derive(Debug, Default)]
+pub(crate) struct Batch(Vec<Call>);
+
+#[derive(Debug)]
+struct Call {
+    /// What it is for, if it must succeed.
+    what: Option<&'static str>,
+    nr: i64,
+    args: [u64; 6],
+}
+
+impl Batch {
+    /// Adds a call that must succeed. Some of those behind it are made even if it does not.
+    pub(crate) fn must(&mut self, what: &'static str, nr: i64, args: [u64; 6]) {
+        self.0.push(Call { what: Some(what), nr, args });
+    }
+
+    /// Adds a call that may fail.
+    pub(crate) fn attempt(&mut self, nr: i64, args: [u64; 6]) {
+        self.0.push(Call { what: None, nr, args });
+    }
+
+    /// Makes the calls in a thread that lands in a foothold, and returns their results. For more than a few, no code of the
+    /// program may be running in that memory.
+    pub(crate) fn run(self, remote: &mut Remote<'_>) -> Result<Vec<Result<u64, Errno>>, TraceError> {
+        let (tid, mut results) = (remote.tid(), Vec::new());
+        for calls in self.0.chunks(CALLS_MAX) {
+            let made = match calls.len() {
+                ..CALLS_MIN => calls.iter().map(|call| remote.call(call.nr, call.args)).collect(),
+                _ => in_a_loop(remote, calls),
+            };
+            for (call, result) in calls.iter().zip(made?) {
+                if let (Some(what), Err(errno)) = (call.what, result) {
+                    return Err(TraceError::Kernel { what, tid, errno });
+                }
+                results.push(result);
+            }
+        }
+        Ok(results)
+    }
+}
+
+fn in_a_loop(remote: &mut Remote<'_>, calls: &[Call]) -> Result<Vec<Result<u64, Errno>>, TraceError> {
+    let tid = remote.tid();
+    let failed = |error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::WriteZero | io::ErrorKind::UnexpectedEof => {
+            TraceError::Died(tid)
+        }
+        _ => TraceError::Kernel { what: "passing a batch of calls", tid, errno: error.into() },
+    };
+    let memory = File::options().read(true).write(true).open(format!("/proc/{tid}/mem")).map_err(failed)?;
+    let words = calls.iter().flat_map(|call| [call.nr.cast_unsigned()].into_iter().chain(call.args));
+    let mut records: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
+    let (code, first) = (remote.landing_at() + LOOP_AT, remote.landing_at() + RECORDS_AT);
+    memory.write_all_at(&LOOP, code).map_err(failed)?;
+    memory.write_all_at(&records, first).map_err(failed)?;
+    remote.execute(code, first..first + records.len() as u64)?;
+    memory.read_exact_at(&mut records, first).map_err(failed)?;
+    let results = records.as_chunks::<8>().0.iter().step_by(RECORD_WORDS);
+    Ok(results.map(|word| outcome(i64::from_le_bytes(*word))).collect())
+}
+
+/// Goes through the records from `rbx` to `rbp`, and replaces the number in each by the result.
+#[rustfmt::skip]
+const LOOP: [u8; 43] = [
+    0x48, 0x8b, 0x03,       // mov rax, [rbx]
+    0x48, 0x8b, 0x7b, 8,    // mov rdi, [rbx + 8]
+    0x48, 0x8b, 0x73, 16,   // mov rsi, [rbx + 16]
+    0x48, 0x8b, 0x53, 24,   // mov rdx, [rbx + 24]
+    0x4c, 0x8b, 0x53, 32,   // mov r10, [rbx + 32]
+    0x4c, 0x8b, 0x43, 40,   // mov r8, [rbx + 40]
+    0x4c, 0x8b, 0x4b, 48,   // mov r9, [rbx + 48]
+    0x0f, 0x05,             // syscall
+    0x48, 0x89, 0x03,       // mov [rbx], rax
+    0x48, 0x83, 0xc3, 56,   // add rbx, 56
+    0x48, 0x39, 0xeb,       // cmp rbx, rbp
+    0x72, 0xd7,             // jb the first instruction
+    0xeb, 0xc7,             // jmp the int3 of the landing
+];
+
+/// From the start of the foothold: in its code page, and behind the first page of its scratch area, which stays free for what
+/// the arguments point to.
+const LOOP_AT: u64 = 16;
+const RECORDS_AT: u64 = 0x2000;
+
+/// The number and six arguments.
+const RECORD_WORDS: usize = 7;
+
+/// Fewer are made as fast one by one.
+const CALLS_MIN: usize = 3;
+
+/// Seven pages of records.
+const CALLS_MAX: usize = 512;
