@@ -15,6 +15,7 @@ mod frames;
 mod level;
 pub mod linker;
 mod registers;
+pub(crate) mod tiles;
 
 pub(crate) use frames::interrupted;
 pub use level::{Level, TUNABLES};

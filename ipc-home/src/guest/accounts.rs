@@ -1,157 +1,143 @@
-//! The processor time of children: they are waited for at home, and have spent it here.
+//! Processor time. Each kernel counts what was spent under it, so what a program is told is completed with the rest: calls at
+//! home with what was spent at guests, calls here with what was spent before.
 
-use std::ops::AddAssign;
-
+use migration::process::tracee::Stopped;
 use migration::procfs;
+use migration::sys::clock;
+use migration::sys::ptrace::Resume;
+use migration::sys::wait::Event;
+use migration::travel::image::ProcessImage;
+use migration::travel::supplement::{Account, Spent};
 
 use super::memory::View;
-use super::{Guest, low_i32};
+use super::state::{BodyProcess, Standing};
+use super::{Guest, low_i32, running};
 use crate::syscall::marshal::Memory;
 
-/// In clock ticks, as `/proc/PID/stat` counts them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Spent {
-    user: u64,
-    system: u64,
-}
-
-impl AddAssign for Spent {
-    fn add_assign(&mut self, other: Spent) {
-        self.user += other.user;
-        self.system += other.system;
+impl BodyProcess {
+    /// What it has spent at guests so far, this one included.
+    pub(super) fn spent_away(&self) -> Spent {
+        // Of another process the kernel tells the sum exactly, and the parts in ticks.
+        let all = clock::processor_ns(self.outer).map_or(0, |ns| ns.unsigned_abs() / 1000);
+        let system = procfs::stat_field(self.outer, STIME).unwrap_or(0) * MICROS_PER_TICK;
+        self.account.away + Spent { user: all.saturating_sub(system), system }
     }
-}
 
-impl Spent {
-    fn of(outer: u32) -> Spent {
-        let ticks = |field| procfs::stat_field(outer, field).unwrap_or(0);
-        Spent { user: ticks(UTIME), system: ticks(UTIME + 1) }
+    /// The same in ticks, of which neither part ever gets less, and then that of its children: as in a `struct tms`.
+    pub(super) fn ticks_away(&self) -> [u64; 4] {
+        let Account { away, children, .. } = self.account;
+        let mut ticks =
+            [away.user, away.system, children.user, children.system].map(|micros| micros / MICROS_PER_TICK);
+        let here = procfs::stat_numbers(self.outer).unwrap_or_default();
+        ticks.iter_mut().zip(here.iter().skip(UTIME - 4).take(2)).for_each(|(sum, more)| *sum += more);
+        ticks
     }
 }
 
 impl Guest {
-    /// A process is about to end: whoever waits for it is told what it has used.
-    pub(super) fn closes_account(&mut self, pid: u32) {
-        let Some(process) = self.processes.get(&pid) else { return };
-        let mut spent = Spent::of(process.outer);
-        spent += process.children;
-        if self.unclaimed.len() >= UNCLAIMED_MAX {
-            // Their parents do not ask.
-            self.unclaimed.clear();
+    /// The account of a process that arrives. A new program goes on with that of the former one.
+    pub(super) fn open_account(&mut self, image: &ProcessImage) -> Account {
+        let mut account = image.supplement.account.clone();
+        if let Some(former) = self.closed.remove(&image.pid) {
+            account = Account { threads: vec![(image.pid, former.at_home + former.away)], ..former };
         }
-        self.unclaimed.insert(pid, spent);
+        account
     }
 
-    /// Home has made this call: where it tells of processor time, what was spent here is added.
-    pub(super) fn account(&mut self, tid: u32, nr: u32, args: &[u64; 6], result: i64) {
+    /// A body is about to end: its account is for whoever waits for the process, or for its next program.
+    pub(super) fn close_account(&mut self, pid: u32) {
+        let Some(process) = self.processes.get(&pid).filter(|process| !process.ending) else { return };
+        if self.closed.len() >= CLOSED_MAX {
+            // Their parents do not ask.
+            self.closed.clear();
+        }
+        self.closed
+            .insert(pid, Account { away: process.spent_away(), threads: Vec::new(), ..process.account });
+    }
+
+    /// Adds what was spent before to what the capture of a process has read here.
+    pub(super) fn complete_account(&self, pid: u32, captured: &mut Account) {
+        let Some(BodyProcess { account, .. }) = self.processes.get(&pid) else { return };
+        let threads = captured.threads.iter().filter_map(|(outer, spent)| {
+            let tid = *self.by_outer.get(outer)?;
+            Some((tid, self.threads.get(&tid)?.spent_before + *spent))
+        });
+        *captured = Account { away: account.away + captured.away, threads: threads.collect(), ..*account };
+    }
+
+    /// Home has made this call: where it tells of processor time, what was spent at guests is added.
+    pub(super) fn account(&mut self, tid: u32, nr: u32, args: &[u64; 6], result: i64) -> Option<()> {
+        let process = self.process_of(tid)?;
         match i64::from(nr) {
             libc::SYS_wait4 if result > 0 => {
-                let spent = self.claim(tid, u32::try_from(result).unwrap_or(0));
-                self.add(tid, args[3], spent, TIMEVAL);
+                let spent = self.claim(tid, u32::try_from(result).ok()?)?;
+                self.add_usage(tid, args[3], spent)
             }
-            libc::SYS_waitid if result == 0 && args[2] != 0 => {
+            libc::SYS_waitid if result == 0 && low_i32(args[3]) & libc::WNOWAIT == 0 => {
                 let mut pid = [0; 4];
-                let mut read = |guest: &Guest| {
-                    View::of(guest.process_of(tid)?).read(args[2].wrapping_add(PID_IN_SIGINFO), &mut pid).ok()
-                };
-                if read(self).is_some() {
-                    let spent = self.claim(tid, u32::from_le_bytes(pid));
-                    self.add(tid, args[4], spent, TIMEVAL);
+                View::of(process).read(args[2].wrapping_add(PID_IN_SIGINFO), &mut pid).ok()?;
+                let spent = self.claim(tid, u32::from_le_bytes(pid))?;
+                self.add_usage(tid, args[4], spent)
+            }
+            libc::SYS_getrusage if result == 0 => self.add_usage(tid, args[1], process.account.children),
+            libc::SYS_times if result >= 0 => {
+                let (view, mut raw) = (View::of(process), [0; 32]);
+                view.read(args[0], &mut raw).ok()?;
+                for (word, more) in raw.as_chunks_mut().0.iter_mut().zip(process.ticks_away()) {
+                    *word = u64::from_le_bytes(*word).wrapping_add(more).to_le_bytes();
                 }
+                view.write(args[0], &raw).ok()
             }
-            libc::SYS_getrusage if low_i32(args[0]) == libc::RUSAGE_CHILDREN => {
-                let spent = self.process_of(tid).map(|process| process.children).unwrap_or_default();
-                self.add(tid, args[1], spent, TIMEVAL);
-            }
-            libc::SYS_times if args[0] != 0 => {
-                let Some(process) = self.process_of(tid) else { return };
-                let (own, children) = (Spent::of(process.outer), process.children);
-                self.add(tid, args[0], own, TICKS);
-                self.add(tid, args[0].wrapping_add(16), children, TICKS);
-            }
-            _ => {}
+            _ => None,
         }
+    }
+
+    /// This kernel has answered a `getrusage` of the process or the thread itself.
+    pub(super) fn counted(&mut self, tid: u32, task: Stopped, event: Event) -> Standing {
+        if event != Event::Syscall {
+            return self.stopped(tid, task, event);
+        }
+        let (Ok(registers), Some(thread), Some(process)) =
+            (task.registers(), self.threads.get(&tid), self.process_of(tid))
+        else {
+            return Standing::Lost;
+        };
+        if registers.rax == 0 {
+            let before = match low_i32(registers.rdi) {
+                libc::RUSAGE_THREAD => thread.spent_before,
+                _ => process.account.at_home + process.account.away,
+            };
+            self.add_usage(tid, registers.rsi, before);
+        }
+        // A freeze does not wait for a moment in which no thread is here, and has left this one to stop by itself.
+        running(if self.freezing { task.resume_to_stop() } else { task.resume(Resume::Cont, 0) })
     }
 
     /// Takes over what a child has spent.
-    fn claim(&mut self, tid: u32, child: u32) -> Spent {
-        let spent = self.unclaimed.remove(&child).unwrap_or_default();
-        let parent = self.threads.get(&tid).map(|thread| thread.pid);
-        if let Some(process) = parent.and_then(|pid| self.processes.get_mut(&pid)) {
-            process.children += spent;
-        }
-        spent
+    fn claim(&mut self, tid: u32, child: u32) -> Option<Spent> {
+        let Account { away, children, .. } = self.closed.remove(&child)?;
+        let account = &mut self.processes.get_mut(&self.threads.get(&tid)?.pid)?.account;
+        account.children = account.children + away + children;
+        Some(away + children)
     }
 
-    /// Adds to the two times at this address, each a `struct timeval` or a number of ticks.
-    fn add(&self, tid: u32, addr: u64, spent: Spent, unit: Unit) {
-        let Some(process) = self.process_of(tid).filter(|_| addr != 0 && spent != Spent::default()) else {
-            return;
-        };
-        let view = View::of(process);
-        for (at, ticks) in [spent.user, spent.system].into_iter().enumerate() {
-            let at = addr.wrapping_add(at as u64 * unit.bytes);
-            let mut raw = [0; 16];
-            let raw = &mut raw[..usize::try_from(unit.bytes).unwrap_or(0)];
-            if view.read(at, raw).is_err() {
-                return;
-            }
-            (unit.add)(raw, ticks);
-            // It was written there a moment ago.
-            let _ = view.write(at, raw);
-        }
+    /// Adds to the times of the `struct rusage` at this address, if there is one.
+    fn add_usage(&self, tid: u32, addr: u64, spent: Spent) -> Option<()> {
+        let (view, mut raw) = (View::of(self.process_of(tid)?), [0; 32]);
+        view.read(addr, &mut raw).ok()?;
+        view.write(addr, &(Spent::from_usage(&raw) + spent).to_usage()).ok()
     }
 }
-
-/// How a time is written.
-struct Unit {
-    bytes: u64,
-    add: fn(&mut [u8], u64),
-}
-
-const TIMEVAL: Unit = Unit {
-    bytes: 16,
-    add: |raw, ticks| {
-        let word = |raw: &[u8]| raw.try_into().map_or(0, u64::from_le_bytes);
-        // Other threads may have written anything there meanwhile.
-        let spent = ticks.wrapping_mul(MICROS_PER_TICK).wrapping_add(word(&raw[8..]));
-        let micros = word(&raw[..8]).wrapping_mul(1_000_000).wrapping_add(spent);
-        raw[..8].copy_from_slice(&(micros / 1_000_000).to_le_bytes());
-        raw[8..].copy_from_slice(&(micros % 1_000_000).to_le_bytes());
-    },
-};
-
-const TICKS: Unit = Unit {
-    bytes: 8,
-    add: |raw, ticks| {
-        let sum = (&*raw).try_into().map_or(0, u64::from_le_bytes).wrapping_add(ticks);
-        raw.copy_from_slice(&sum.to_le_bytes());
-    },
-};
 
 /// `USER_HZ` is 100 on x86_64.
 const MICROS_PER_TICK: u64 = 10_000;
 
-/// `utime` in `/proc/PID/stat`, proc_pid_stat(5); `stime` follows.
+/// Fields of `/proc/PID/stat`, proc_pid_stat(5).
 const UTIME: usize = 14;
+const STIME: usize = 15;
 
-/// `si_pid` of a `siginfo_t` for SIGCHLD.
-const PID_IN_SIGINFO: u64 = 12;
+/// `si_pid` of a `siginfo_t`.
+const PID_IN_SIGINFO: u64 = 16;
 
 /// Children that nobody has waited for.
-const UNCLAIMED_MAX: usize = 4096;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_are_added_in_either_unit() {
-        let mut timeval = [7_u64.to_le_bytes(), 999_000_u64.to_le_bytes()].concat();
-        (TIMEVAL.add)(&mut timeval, 150);
-        assert_eq!(timeval, [9_u64.to_le_bytes(), 499_000_u64.to_le_bytes()].concat());
-        let mut ticks = 5_u64.to_le_bytes();
-        (TICKS.add)(&mut ticks, 150);
-        assert_eq!(ticks, 155_u64.to_le_bytes());
-    }
-}
+const CLOSED_MAX: usize = 4096;

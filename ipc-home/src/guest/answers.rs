@@ -16,7 +16,7 @@ use migration::travel::image::Rest;
 use super::calls::{before_call, skip};
 use super::memory::View;
 use super::state::{Again, InFlight, Kind, Standing, Trapped, Waiting};
-use super::{Guest, running, waits};
+use super::{Guest, low_u32, running, waits};
 use crate::protocol::{FileClass, SharedPart};
 use crate::syscall::marshal::{BadReply, FileKind, Next};
 use crate::syscall::rest;
@@ -84,15 +84,20 @@ impl Guest {
                         self.forward(tid, task, Waiting { moved, file: Some(file), ..call })
                     }
                     Next::Done(result) => {
-                        if result == 0 {
-                            self.was_limited(tid, call.nr, &call.args);
-                        }
-                        self.account(tid, call.nr, &call.args, result);
+                        self.has_ended(tid, call.nr, &call.args, result);
                         self.answer(tid, task, id, Answer::Return(result))
                     }
                 }
             }
         }
+    }
+
+    /// What follows here from a call that home has made.
+    fn has_ended(&mut self, tid: u32, nr: u32, args: &[u64; 6], result: i64) {
+        if result == 0 {
+            self.was_limited(tid, nr, args);
+        }
+        self.account(tid, nr, args, result);
     }
 
     fn bad_reply(&self, tid: u32, error: BadReply) -> i64 {
@@ -125,6 +130,7 @@ impl Guest {
                 Next::Piece(moved) if ends => (moved.cast_signed(), 0),
                 Next::Piece(moved) => (RESTART_ALWAYS, moved),
             };
+        self.has_ended(tid, low_u32(before.orig_rax), &before.arguments(), result);
         // Only at home there is a restart block to go on with.
         let going_home = self.going_home;
         let result = if result == RESTART_BLOCK && !going_home { RESTART_WITHOUT_HANDLER } else { result };

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use migration::process::tracee::{Running, Stopped};
 use migration::sys::ptrace::{Registers, Resume};
 use migration::travel::reports::Reports;
+use migration::travel::supplement::Account;
 
-use super::accounts::Spent;
 use super::answers::is_restart;
 use super::calls::skip;
 use super::clone::{CLONE_PARENT, CLONE_VFORK, CLONE_VM, is_thread, request};
@@ -188,6 +188,8 @@ impl Guest {
         }
         let child_pid = if is_thread(birth.flags) { pid } else { birth.tid };
         if child_pid != pid {
+            // That of a former process with this number, for which nobody here has waited.
+            self.closed.remove(&child_pid);
             self.inherit_limits(pid, child_pid);
             self.take_child(pid, child_pid, outer, birth.flags);
         }
@@ -251,7 +253,7 @@ impl Guest {
             from_home: process.from_home.clone(),
             sharing: process.sharing.clone(),
             borrows_memory: !own_memory,
-            children: Spent::default(),
+            account: Account::default(),
             written: if own_memory { process.written.forked() } else { process.written.clone() },
             fetching: BTreeMap::new(),
             forked_uffd: None,

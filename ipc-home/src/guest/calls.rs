@@ -28,6 +28,9 @@ impl Guest {
         };
         let Notification { id, nr, args, .. } = notification;
         let Some(thread) = self.threads.get_mut(&tid) else { return };
+        if matches!(thread.standing, Standing::Stepping(..)) && i64::from(nr) == libc::SYS_clock_gettime {
+            return self.read_clock_in_vdso(tid, notification);
+        }
         let Standing::Running(task) = std::mem::replace(&mut thread.standing, Standing::Lost) else {
             tracing::error!(tid, nr, "a call of a thread that does not run");
             return;
@@ -70,6 +73,7 @@ impl Guest {
                 self.mirror_action(tid, &args);
                 self.answer(tid, task, id, Answer::Continue)
             }
+            Class::Special(Special::Clock) => self.read_clock(tid, task, call),
             Class::Special(Special::Exchange) => self.copy_between(tid, task, call),
             Class::Special(Special::Lock) => self.lock_memory(tid, task, call),
             Class::Special(Special::SigMask) => self.change_mask(tid, task, call),
@@ -128,17 +132,20 @@ impl Guest {
                 self.ask(tid, request, image.into(), issue);
                 Standing::Waiting(task, Waiting { kind, ..call })
             }
-            Err(_) if let Some(page) = missing => {
-                let pid = self.threads.get(&tid).map_or(0, |thread| thread.pid);
-                self.missing(pid, page);
-                Standing::Waiting(task, Waiting { kind: Kind::Gathering(page), ..call })
-            }
+            Err(_) if let Some(page) = missing => self.wait_for_page(tid, task, call, page),
             Err(error) if error.is_ours() && call.moved == 0 => {
                 let what = name(call.nr);
                 self.call_at_home(tid, task, call, (what, error.errno()))
             }
             Err(error) => self.refuse(tid, task, call.notification, error),
         }
+    }
+
+    /// The call is taken up again when this page has come.
+    pub(super) fn wait_for_page(&mut self, tid: u32, task: Running, call: Waiting, page: u64) -> Standing {
+        let pid = self.threads.get(&tid).map_or(0, |thread| thread.pid);
+        self.missing(pid, page);
+        Standing::Waiting(task, Waiting { kind: Kind::Gathering(page), ..call })
     }
 
     /// Whether a signal that this mask lets through waits for the thread here.

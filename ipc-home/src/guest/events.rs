@@ -32,6 +32,7 @@ impl Guest {
             // The stop that was asked for together with an answer comes while the answer is on its way.
             Standing::Waiting(task, _) => self.stopped(tid, task.stopped(), event),
             Standing::Mapping(task, args) => self.mapped_here(tid, task.stopped(), args, event),
+            Standing::Counting(task) => self.counted(tid, task.stopped(), event),
             Standing::Entering(task, mask) => self.entered(task.stopped(), mask, event),
             Standing::Arriving(task) => self.arrived(tid, task.stopped()),
             other => other,
@@ -70,6 +71,7 @@ impl Guest {
             Special::Mmap => self.map_file(tid, task, &registers),
             Special::Clone(flags) => self.give_birth(tid, task, &registers, flags),
             Special::Exec => self.execute(tid, task, &registers),
+            Special::Usage => task.resume(Resume::Syscall, 0).map_or(Standing::Lost, Standing::Counting),
             Special::SigReturn => self.returns(tid, task, &registers),
             // Its number and its files under /proc stay those of the process, but a new one cannot be built around others.
             Special::Exit
@@ -82,13 +84,9 @@ impl Guest {
                 running(task.resume(Resume::Cont, 0))
             }
             Special::ExitGroup => {
-                if let Some(process) =
-                    self.threads.get(&tid).and_then(|thread| self.processes.get_mut(&thread.pid))
-                {
-                    process.ending = true;
-                }
                 if let Some(pid) = self.threads.get(&tid).map(|thread| thread.pid) {
-                    self.closes_account(pid);
+                    self.close_account(pid);
+                    self.processes.entry(pid).and_modify(|process| process.ending = true);
                     self.limits.remove(&pid);
                 }
                 self.send(tid, FromBody::ProcessExit(low_i32(registers.rdi)), Bytes::new());

@@ -8,7 +8,7 @@ use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers, SigInfo};
 use migration::sys::seccomp::{self, Answer};
 use migration::sys::wait::Event;
-use migration::travel::image::{Rest, ThreadImage};
+use migration::travel::image::{ProcessImage, Rest, ThreadImage};
 
 use super::answers::let_it_sleep;
 use super::calls::before_call;
@@ -175,10 +175,16 @@ impl Guest {
         }
     }
 
-    /// Adds to the image of a thread what only its guest knows: its id at home, and how far it is in its calls. One
-    /// that is under way will be issued again under the number it has. From now on signals are for the next guest.
-    pub fn complete_image(&mut self, seen: &mut ThreadImage) {
+    /// Adds to the image of a process what only its guest knows. From now on signals are for the next guest.
+    pub fn complete_image(&mut self, pid: u32, image: &mut ProcessImage) {
         self.captured = true;
+        image.pid = pid;
+        self.complete_account(pid, &mut image.supplement.account);
+        image.threads.iter_mut().for_each(|seen| self.complete_thread(seen));
+    }
+
+    /// Its id at home, and how far it is in its calls. One that is under way will be issued again under the number it has.
+    fn complete_thread(&self, seen: &mut ThreadImage) {
         let Some(&tid) = self.by_outer.get(&seen.tid) else { return };
         let Some(thread) = self.threads.get(&tid) else { return };
         seen.tid = tid;

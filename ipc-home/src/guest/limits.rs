@@ -10,13 +10,14 @@ use super::state::{Standing, Waiting};
 use crate::syscall::marshal::Memory;
 
 impl Guest {
-    /// What home tells of each process, by pid.
-    pub fn limit(&mut self, limits: Vec<(u32, Limits)>) {
-        self.limits.extend(limits);
+    /// A process is about to become a body, with the limits that home has told; a new program keeps those of the former one.
+    pub fn limit(&mut self, pid: u32, outer: u32, told: Option<Limits>) {
+        self.limits.extend(told.map(|limits| (pid, limits)));
+        self.impose_limits(pid, outer);
     }
 
     /// Has them hold for the body of a process.
-    pub(super) fn impose_limits(&self, pid: u32, outer: u32) {
+    fn impose_limits(&self, pid: u32, outer: u32) {
         let imposed = self.limits.get(&pid).map_or(Ok(()), |limits| limits.impose(outer));
         if let Err(error) = imposed {
             tracing::warn!(pid, %error, "the limits on its memory do not hold here");

@@ -17,6 +17,7 @@ mod answers;
 mod arguments;
 mod births;
 mod calls;
+mod clocks;
 mod clone;
 mod effect;
 mod events;
@@ -49,10 +50,10 @@ use migration::process::tracee::{Running, Stopped, Waiter};
 use migration::sys::ptrace::Resume;
 use migration::sys::{pidfd, signal};
 use migration::travel::image::{Backing, ProcessImage};
+use migration::travel::supplement::Account;
 use migration::travel::tracking::SharedWritten;
 
 use crate::protocol::{FromBody, ToBody};
-use accounts::Spent;
 use state::{Again, Standing, Thread, Trapped};
 
 /// All bodies of one family at this node.
@@ -82,8 +83,8 @@ pub struct Guest {
     late_signals: Vec<(u32, u64, Vec<u8>)>,
     /// It goes home from here.
     going_home: bool,
-    /// What processes have spent that have ended here, until somebody has waited for them at home.
-    unclaimed: HashMap<u32, Spent>,
+    /// The accounts of bodies that have ended here, until somebody has waited for them at home.
+    closed: HashMap<u32, Account>,
     /// On the memory of each process, by pid: a new program keeps those of the former one.
     limits: HashMap<u32, Limits>,
     terms: Terms,
@@ -114,7 +115,7 @@ impl Guest {
             captured: false,
             late_signals: Vec::new(),
             going_home: false,
-            unclaimed: HashMap::new(),
+            closed: HashMap::new(),
             limits: HashMap::new(),
             terms,
             has_asked_home: false,
@@ -127,6 +128,8 @@ impl Guest {
         let pid = body.vessel.pid;
         let home = image.layout.vmas.iter().filter(|vma| vma.backing == Backing::Home);
         let shared = image.layout.vmas.iter().filter(|vma| matches!(vma.backing, Backing::Shared { .. }));
+        let mut account = self.open_account(image);
+        let spent: HashMap<_, _> = account.threads.drain(..).collect();
         let process = BodyProcess {
             outer: body.vessel.outer,
             pidfd: Rc::new(body.vessel.pidfd),
@@ -140,13 +143,12 @@ impl Guest {
             from_home: home.map(|vma| vma.start..vma.end).collect(),
             sharing: shared.map(|vma| vma.start..vma.end).collect(),
             borrows_memory: false,
-            children: Spent::default(),
+            account,
             written: SharedWritten::default(),
             fetching: BTreeMap::new(),
             forked_uffd: None,
             ending: false,
         };
-        self.impose_limits(pid, process.outer);
         self.effects.push_back(Effect::Listen { pid, listener: Rc::clone(&process.listener) });
         self.effects.push_back(Effect::Serve { pid, reports: Arc::clone(&process.reports) });
         self.processes.insert(pid, process);
@@ -157,6 +159,7 @@ impl Guest {
             self.effects.push_back(Effect::Attach { pid, tid });
             let seq = seen.map_or(0, |seen| seen.calls);
             let mut adopted = Thread::new(pid, outer, seq, Standing::Still(thread.task));
+            adopted.spent_before = spent.get(&tid).copied().unwrap_or_default();
             if let Some(seen) = seen {
                 adopted.interrupted_at_home = answers::is_interrupted(&seen.registers);
                 adopted.again = Again::of(&seen.registers, seen.rest, seen.moved);
@@ -222,6 +225,7 @@ impl Guest {
 
     /// Ends a body at once: its deputy is gone, or it has a new program.
     pub fn end(&mut self, pid: u32) {
+        self.close_account(pid);
         if let Some(process) = self.processes.get_mut(&pid) {
             process.ending = true;
             // A body that is gone already needs no end.

@@ -16,10 +16,10 @@ use migration::sys::ptrace::{RESTART_ALWAYS, Registers, SigInfo};
 use migration::travel::image::{Rest, SpecialVma};
 use migration::travel::layout::Side;
 use migration::travel::reports::Reports;
+use migration::travel::supplement::{Account, Spent};
 use migration::travel::tracking::SharedWritten;
 use migration::vdso::Vdso;
 
-use super::accounts::Spent;
 use super::answers::is_restart;
 use super::stepping::Stepping;
 use crate::protocol::FileClass;
@@ -52,8 +52,8 @@ pub struct BodyProcess {
     pub sharing: Vec<Range<u64>>,
     /// Its memory is that of the process which made it.
     pub borrows_memory: bool,
-    /// What its children have spent here, as far as they were waited for.
-    pub(super) children: Spent,
+    /// The processor time that this kernel does not count for it. That of each thread is with the thread.
+    pub(super) account: Account,
     /// What looks at its pages must remember of home's mappings.
     pub written: SharedWritten,
     /// Pages that home was asked for, by the first one's address.
@@ -97,6 +97,8 @@ pub(super) enum Standing {
     Trapped(Stopped, Trapped),
     /// Taking addresses for a file mapping, up to the exit of its call.
     Mapping(Running, [u64; 6]),
+    /// In a `getrusage` of its own, up to the exit of that call.
+    Counting(Running),
     /// Entering a signal handler whose frame must get this mask.
     Entering(Running, u64),
     /// On its way out of the vdso.
@@ -219,6 +221,8 @@ pub(super) struct Thread {
     pub(super) seq: u64,
     pub(super) standing: Standing,
     pub(super) birth: Option<Birth>,
+    /// Its processor time at former nodes.
+    pub(super) spent_before: Spent,
     /// The child that runs on this thread's memory until it has a program of its own: no signal or stop reaches the
     /// thread before.
     pub(super) lends_memory_to: Option<u32>,
@@ -254,6 +258,7 @@ impl Thread {
             seq,
             standing,
             birth: None,
+            spent_before: Spent::default(),
             lends_memory_to: None,
             mask_in_call: None,
             deliver_under: None,

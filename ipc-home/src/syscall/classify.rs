@@ -21,6 +21,7 @@ pub fn classify(nr: u32, args: &[u64; 6]) -> Class {
     }
     match row.class {
         Class::Special(Special::Sleep | Special::Usage) => where_if(gate(row.class).test(args)),
+        Class::Special(Special::Clock) if gate(row.class).test(args) == Trap::Allow => Class::Local,
         class => class,
     }
 }
@@ -41,7 +42,7 @@ pub fn travels(class: Class) -> bool {
 }
 
 fn where_if(trap: Trap) -> Class {
-    if trap == Trap::Allow { Class::Local } else { Class::Home }
+    if trap == Trap::Notify { Class::Home } else { Class::Local }
 }
 
 /// The arguments of this very call: those of its row, the operand of a command filled in.
@@ -123,7 +124,10 @@ pub fn gate(class: Class) -> Gate {
             Gate::Bits { arg: 1, mask, value, equal: Trap::Allow, other: Trap::Notify }
         }
         Special::Usage => {
-            Gate::Bits { arg: 0, mask: u32::MAX, value: CHILDREN, equal: Trap::Notify, other: Trap::Allow }
+            Gate::Bits { arg: 0, mask: u32::MAX, value: CHILDREN, equal: Trap::Notify, other: Trap::Trace }
+        }
+        Special::Clock => {
+            Gate::Bits { arg: 0, mask: PROCESSOR_CLOCK, value: 0, equal: Trap::Allow, other: Trap::Notify }
         }
         Special::Clone(_) | Special::Exec | Special::Exit | Special::ExitGroup | Special::SigReturn => {
             Gate::Number(Trap::Trace)
@@ -147,5 +151,7 @@ const MAP_SHARED: u32 = 0x1;
 const MAP_ANONYMOUS: u32 = 0x20;
 const MAP_HUGETLB: u32 = 0x4_0000;
 const TIMER_ABSTIME: u32 = 1;
+/// A bit of every clock of processor time. The other clocks that have it are read through the vdso.
+const PROCESSOR_CLOCK: u32 = 2;
 /// `RUSAGE_CHILDREN`, -1.
 const CHILDREN: u32 = u32::MAX;

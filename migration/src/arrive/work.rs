@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 
 use crate::arrive::mappings;
 use crate::arrive::vessel::BuildError;
+use crate::cpu::tiles;
 use crate::process::batch::Batch;
 use crate::process::foothold::Foothold;
 use crate::process::remote::Remote;
@@ -30,6 +31,9 @@ impl Work<'_> {
         // They belong to the memory map, which is new.
         for command in MEMBARRIERS.into_iter().filter(|command| image.membarrier & command != 0) {
             batch.must("registering a membarrier", libc::SYS_membarrier, [command.into(), 0, 0, 0, 0, 0]);
+        }
+        if image.supplement.may_use_tiles {
+            tiles::request(&mut batch);
         }
         mappings::lock(&mut batch, &image.layout);
         batch.run(&mut self.remote)?;

@@ -4,20 +4,17 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use syscalls::at_home::leaks_interruption;
-use syscalls::rest::{self, RESTART};
-
+use crate::cpu::tiles;
 use crate::leave::freeze::{Frozen, FrozenThread};
-use crate::leave::waits::Waits;
+use crate::leave::waits::settle_call;
 use crate::process::landing::HealingArea;
 use crate::process::remote::Remote;
 use crate::process::scratch;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::procfs;
-use crate::sys::ptrace::{
-    self, NO_CALL, Queue, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers, RseqArea, SigInfo,
-};
-use crate::travel::image::{Layout, MmFields, ProcessImage, Rest, SignalAction, ThreadImage};
+use crate::sys::ptrace::{self, Queue, Registers, RseqArea, SigInfo};
+use crate::travel::image::{Layout, MmFields, ProcessImage, SignalAction, ThreadImage};
+use crate::travel::supplement::Spent;
 
 /// Why a process could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -95,8 +92,13 @@ pub fn capture(
         };
         if index == 0 {
             injected.enter(&mut remote)?;
+            let spent = injected.spent(&mut remote, libc::RUSAGE_SELF)?;
+            let account = &mut injected.image.supplement.account;
+            *(if at_home { &mut account.at_home } else { &mut account.away }) = spent;
         }
         injected.thread(&mut remote, &mut seen)?;
+        let spent = injected.spent(&mut remote, libc::RUSAGE_THREAD)?;
+        injected.image.supplement.account.threads.push((seen.tid, spent));
         if index == last && matches!(access, Access::Healing(_)) {
             scratch::unmap(&mut remote, injected.scratch)?;
         }
@@ -139,6 +141,12 @@ impl Injected<'_> {
             self.read(&mut raw)?;
             self.has_timer |= raw[16..] != [0; 16];
         }
+        if let Some(args) = tiles::question(self.scratch) {
+            remote.must("reading which registers are permitted", libc::SYS_arch_prctl, args)?;
+            let mut word = [0; 8];
+            self.read(&mut word)?;
+            self.image.supplement.may_use_tiles = tiles::are_among(u64::from_le_bytes(word));
+        }
         self.image.mm.brk = remote.must("reading the break", libc::SYS_brk, [0; 6])?;
         // Before Linux 6.3 nobody can tell; then it is registered for all, which does no harm.
         self.image.membarrier = remote
@@ -171,6 +179,14 @@ impl Injected<'_> {
         Ok(())
     }
 
+    fn spent(&self, remote: &mut Remote<'_>, who: i32) -> Result<Spent, CaptureError> {
+        let args = [who.unsigned_abs().into(), self.scratch, 0, 0, 0, 0];
+        remote.must("reading the processor time", libc::SYS_getrusage, args)?;
+        let mut raw = [0; 32];
+        self.read(&mut raw)?;
+        Ok(Spent::from_usage(&raw))
+    }
+
     fn read(&self, buffer: &mut [u8]) -> Result<(), CaptureError> {
         let proc = |error| CaptureError::Proc(self.image.pid, error);
         self.memory.read_exact_at(buffer, self.scratch).map_err(proc)
@@ -197,60 +213,6 @@ fn thread_image(
         pending,
         ..ThreadImage::default()
     })
-}
-
-/// Makes the registers say in a portable way that a call was interrupted: restart blocks (-516) are kept by the
-/// kernel per task and do not move. Returns what is left of the call's timeout.
-///
-/// `waits` is given for a program at home, whose thread becomes the deputy's and keeps its restart block.
-fn settle_call(registers: &mut Registers, tid: u32, waits: Option<&Waits>) -> Rest {
-    if registers.orig_rax == NO_CALL {
-        return Rest::Whole;
-    }
-    let continued = |number| {
-        if number == RESTART {
-            waits.and_then(|waits| waits.continued(tid, registers.rip))
-        } else {
-            Some(number)
-        }
-    };
-    match (registers.rax.cast_signed(), continued(registers.orig_rax)) {
-        // Nothing else says how much of its time is left.
-        (RESTART_BLOCK, Some(nr)) if rest::may_end(nr, &registers.arguments()) => {
-            registers.rax = 0;
-            registers.orig_rax = NO_CALL;
-            Rest::Whole
-        }
-        // At a guest no such call runs: the block is in home's thread, to which the body returns.
-        (RESTART_BLOCK, Some(nr)) if rest::is_at_home(nr) && waits.is_none() => Rest::Whole,
-        (RESTART_BLOCK, Some(nr)) => {
-            // As with a restart block, a handler that runs first ends the call with EINTR.
-            registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
-            registers.orig_rax = nr;
-            if rest::is_at_home(nr) { Rest::AtHome } else { Rest::Whole }
-        }
-        // What it was is not known any more; its interruption is what the program may be told.
-        (RESTART_BLOCK, None) => {
-            registers.rax = EINTR.cast_unsigned();
-            registers.orig_rax = NO_CALL;
-            Rest::Whole
-        }
-        (EINTR, _) if leaks_interruption(registers.orig_rax) => {
-            // If a handler runs first, the call ends with EINTR after all.
-            registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
-            counted(registers, tid, waits)
-        }
-        _ => Rest::Whole,
-    }
-}
-
-/// What is left of a timeout of which only the waiting was seen.
-fn counted(registers: &Registers, tid: u32, waits: Option<&Waits>) -> Rest {
-    let waited_ns = waits.and_then(|waits| waits.waited_ns(tid, registers.rip));
-    match (waited_ns, rest::limit_ms(registers.orig_rax, &registers.arguments())) {
-        (Some(waited_ns), Some(limit_ms)) => Rest::Left((limit_ms * NS_PER_MS).saturating_sub(waited_ns)),
-        _ => Rest::Whole,
-    }
 }
 
 /// A restartable sequence that was interrupted is aborted, as the kernel does at any preemption.
@@ -311,5 +273,3 @@ fn words(raw: &[u8; 24]) -> [u64; 3] {
 
 const SIGNALS: u64 = 64;
 const MEMBARRIER_GET_REGISTRATIONS: u64 = 512;
-const EINTR: i64 = -4;
-const NS_PER_MS: u64 = 1_000_000;

@@ -6,9 +6,12 @@
 use std::collections::HashMap;
 use std::fs;
 
-use syscalls::rest::{RESTART, continued, limit_ms, uncounted};
+use syscalls::at_home::leaks_interruption;
+use syscalls::rest::{self, RESTART, continued, limit_ms, uncounted};
 
 use crate::procfs;
+use crate::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
+use crate::travel::image::Rest;
 
 /// By thread id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,6 +51,60 @@ impl Waits {
     #[must_use]
     pub fn waited_ns(&self, tid: u32, rip: u64) -> Option<u64> {
         self.0.get(&tid).filter(|wait| wait.rip == rip)?.waited_ns
+    }
+}
+
+/// Makes the registers say in a portable way that a call was interrupted: restart blocks (-516) are kept by the
+/// kernel per task and do not move. Returns what is left of the call's timeout.
+///
+/// `waits` is given for a program at home, whose thread becomes the deputy's and keeps its restart block.
+pub(super) fn settle_call(registers: &mut Registers, tid: u32, waits: Option<&Waits>) -> Rest {
+    if registers.orig_rax == NO_CALL {
+        return Rest::Whole;
+    }
+    let continued = |number| {
+        if number == RESTART {
+            waits.and_then(|waits| waits.continued(tid, registers.rip))
+        } else {
+            Some(number)
+        }
+    };
+    match (registers.rax.cast_signed(), continued(registers.orig_rax)) {
+        // Nothing else says how much of its time is left.
+        (RESTART_BLOCK, Some(nr)) if rest::may_end(nr, &registers.arguments()) => {
+            registers.rax = 0;
+            registers.orig_rax = NO_CALL;
+            Rest::Whole
+        }
+        // At a guest no such call runs: the block is in home's thread, to which the body returns.
+        (RESTART_BLOCK, Some(nr)) if rest::is_at_home(nr) && waits.is_none() => Rest::Whole,
+        (RESTART_BLOCK, Some(nr)) => {
+            // As with a restart block, a handler that runs first ends the call with EINTR.
+            registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
+            registers.orig_rax = nr;
+            if rest::is_at_home(nr) { Rest::AtHome } else { Rest::Whole }
+        }
+        // What it was is not known any more; its interruption is what the program may be told.
+        (RESTART_BLOCK, None) => {
+            registers.rax = EINTR.cast_unsigned();
+            registers.orig_rax = NO_CALL;
+            Rest::Whole
+        }
+        (EINTR, _) if leaks_interruption(registers.orig_rax) => {
+            // If a handler runs first, the call ends with EINTR after all.
+            registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
+            counted(registers, tid, waits)
+        }
+        _ => Rest::Whole,
+    }
+}
+
+/// What is left of a timeout of which only the waiting was seen.
+fn counted(registers: &Registers, tid: u32, waits: Option<&Waits>) -> Rest {
+    let waited_ns = waits.and_then(|waits| waits.waited_ns(tid, registers.rip));
+    match (waited_ns, rest::limit_ms(registers.orig_rax, &registers.arguments())) {
+        (Some(waited_ns), Some(limit_ms)) => Rest::Left((limit_ms * NS_PER_MS).saturating_sub(waited_ns)),
+        _ => Rest::Whole,
     }
 }
 
@@ -113,6 +170,9 @@ fn exec_start_ns(task: &str) -> Option<u64> {
 
 /// `processor` in proc(5)'s list for `stat`.
 const PROCESSOR_FIELD: usize = 39;
+
+const EINTR: i64 = -4;
+const NS_PER_MS: u64 = 1_000_000;
 
 #[cfg(test)]
 mod tests {

@@ -20,6 +20,14 @@ pub fn boottime_ns() -> Result<i64, Errno> {
     read(libc::CLOCK_BOOTTIME)
 }
 
+/// The processor time of a process in nanoseconds (clock_getcpuclockid(3)).
+///
+/// # Errors
+/// EINVAL when it is gone.
+pub fn processor_ns(pid: u32) -> Result<i64, Errno> {
+    read(!pid.cast_signed() << 3 | 2)
+}
+
 fn read(clock: libc::clockid_t) -> Result<i64, Errno> {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the kernel writes one timespec to the local.

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::sys::ptrace::{Registers, RseqArea};
 use crate::travel::pages::{PAGE, Run};
+use crate::travel::supplement::Supplement;
 
 /// Everything of a family that travels at the freeze.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +32,9 @@ pub struct ProcessImage {
     pub membarrier: u32,
     /// The leader comes first.
     pub threads: Vec<ThreadImage>,
+    /// Travels by itself.
+    #[serde(skip)]
+    pub supplement: Supplement,
 }
 
 impl ProcessImage {

@@ -9,4 +9,5 @@ pub mod pages;
 pub mod precopy;
 pub mod reports;
 pub mod shared;
+pub mod supplement;
 pub mod tracking;

@@ -176,6 +176,7 @@ pub(super) const fn can_be_forwarded(class: Class) -> bool {
             | Special::SigAction
             | Special::SigMask
             | Special::SigReturn
+            | Special::Clock
             | Special::Lock => false,
             Special::Exec
             | Special::Exit

@@ -57,6 +57,8 @@ pub enum Special {
     Sleep,
     /// Of the program itself at the guest, where it computes; of its children at home, where they are waited for.
     Usage,
+    /// At the guest; to a clock of processor time the warden adds what was spent at other nodes.
+    Clock,
     /// Copies between the memories of two processes: at the guest, if both are of the family.
     Exchange,
     /// Keeps memory from being swapped out: at the guest, unless less of it may be locked there than at home.

@@ -2,7 +2,6 @@
 //! version does not know is for those alone whose facts name it.
 
 use ipc_home::guest::Terms;
-use migration::process::limits::Limits;
 use migration::vdso;
 use transport::Facts;
 
@@ -27,18 +26,13 @@ pub(super) fn terms(of: &Facts) -> Terms {
 }
 
 /// Of a home warden; `takes_back` tells whether its family comes home when it asks for that.
-pub(super) fn of_home(takes_back: bool, limits: &[(u32, Limits)]) -> Facts {
-    own().with(TAKES_BACK, &takes_back).with(LIMITS, &limits).with(OPEN_FAMILIES, &lets_programs_look())
+pub(super) fn of_home(takes_back: bool) -> Facts {
+    own().with(TAKES_BACK, &takes_back).with(OPEN_FAMILIES, &lets_programs_look())
 }
 
 /// Whether the kernel lets a program look into others of its user (Documentation/admin-guide/LSM/Yama.rst).
 fn lets_programs_look() -> bool {
     std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").map_or(true, |scope| scope.trim() == "0")
-}
-
-/// The limits on the memory of each process of the family, by pid.
-pub(super) fn limits(of: &Facts) -> Vec<(u32, Limits)> {
-    of.get(LIMITS).unwrap_or_default()
 }
 
 /// The `homing` of the other one.
@@ -54,7 +48,6 @@ pub(super) fn vdso(of: &Facts) -> Option<vdso::Image> {
 
 const VERSION: &str = "version";
 const TAKES_BACK: &str = "takes-back";
-const LIMITS: &str = "limits";
 const OPEN_FAMILIES: &str = "open-families";
 const SHARES_MEMORY: &str = "shares-memory";
 const SUPPLEMENTS: &str = "supplements";
@@ -69,12 +62,11 @@ mod tests {
     fn what_is_told_is_heard() {
         assert_eq!(vdso(&own()).as_ref(), Some(vdso::Image::own()));
         assert_eq!(version(&own()).as_deref(), Some(env!("CARGO_PKG_VERSION")));
-        let home = |takes_back| of_home(takes_back, &[]);
-        assert!(terms(&home(true)).takes_back && !terms(&home(false)).takes_back && !terms(&own()).takes_back);
-        let pid = std::process::id();
-        let told = vec![(pid, Limits::of(pid).unwrap())];
-        assert_eq!(limits(&of_home(true, &told)), told);
-        assert_eq!(limits(&own()), []);
+        assert!(
+            terms(&of_home(true)).takes_back
+                && !terms(&of_home(false)).takes_back
+                && !terms(&own()).takes_back
+        );
         assert_eq!(vdso(&Facts::default()), None);
         assert_eq!(vdso(&Facts::default().with(VDSO, &Vec::<u8>::new())), None, "a kernel without one");
     }

@@ -147,6 +147,8 @@ pub(super) enum ToGuest {
     },
     /// What home's warden is and can do, as its first words, from version 2 on.
     Facts(Facts),
+    /// Of the processes of the `Accept` that follows. For guests whose facts name supplements.
+    Supplements(Vec<Facts>),
 }
 
 /// From a guest warden to the home warden.
@@ -232,4 +234,6 @@ pub(super) enum ToHome {
         /// The call, or the use of one.
         what: Text,
     },
+    /// Of the processes of the `Taken` that follows. For homes whose facts name supplements.
+    Supplements(Vec<Facts>),
 }

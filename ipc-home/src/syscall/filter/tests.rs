@@ -86,7 +86,7 @@ fn calls_allowed_by_number_read_nothing_else() {
 }
 
 #[test]
-fn three_calls_depend_on_arguments() {
+fn four_calls_depend_on_arguments() {
     let code = filter();
     let action = |nr, args| run(&code, &call(nr, args)).0;
     let anonymous = [0, 4096, 3, 0x22, u64::MAX, 0];
@@ -100,7 +100,12 @@ fn three_calls_depend_on_arguments() {
     assert_eq!(action(230, [1, 1, 0, 0, 0, 0]), RET_ALLOW);
     assert_eq!(action(230, [1, 0, 0, 0, 0, 0]), RET_USER_NOTIF);
     assert_eq!(action(98, [u64::MAX, 0, 0, 0, 0, 0]), RET_USER_NOTIF);
-    assert_eq!(action(98, [0; 6]), RET_ALLOW);
+    assert_eq!(action(98, [0; 6]), RET_TRACE | 98);
+    for (clock, expected) in
+        [(0, RET_ALLOW), (1, RET_ALLOW), (2, RET_USER_NOTIF), (3, RET_USER_NOTIF), (-6, RET_USER_NOTIF)]
+    {
+        assert_eq!(action(228, [i64::cast_unsigned(clock), 0, 0, 0, 0, 0]), expected, "{clock}");
+    }
 }
 
 #[test]
@@ -110,6 +115,10 @@ fn classify_agrees_with_the_filter() {
         for args in ARGUMENTS {
             let (action, _) = run(&code, &call(row.nr, args));
             match classify(row.nr, &args) {
+                // Its result is completed at the exit of the call.
+                Class::Local if row.class == Class::Special(Special::Usage) => {
+                    assert_eq!(action, RET_TRACE | row.nr)
+                }
                 Class::Local => {
                     // The warden answers local options of prctl itself, or lets them go on.
                     let own = row.class == Class::Special(Special::Prctl);

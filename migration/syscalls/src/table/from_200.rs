@@ -31,7 +31,7 @@ rows! {
     225 timer_getoverrun Home => Open, Never, Again, Whole, [Val];
     226 timer_delete     Home => Open, Never, Once, Whole, [Val];
     227 clock_settime    Home => World, Never, Once, Whole, [Val, In(Bytes(16))];
-    228 clock_gettime    Local;
+    228 clock_gettime    Special(Clock);
     229 clock_getres     Local;
     230 clock_nanosleep  Special(Sleep) => Open, Fails(GoesOn), Again, Whole, [Val, Val, In(Bytes(16)), Remaining],
             resumes Elsewhere;

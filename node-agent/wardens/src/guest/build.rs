@@ -92,8 +92,7 @@ impl GuestWarden {
         let events = self.events.clone();
         let tell = move |_| drop(events.send(Event::Contact));
         self.link = Some(Link::watch(Rc::clone(&self.endpoint), self.connection.clone(), lease, tell));
-        let mut guest = Guest::new(foothold, Rc::clone(&self.waiter), self.terms);
-        guest.limit(std::mem::take(&mut self.limits));
+        let guest = Guest::new(foothold, Rc::clone(&self.waiter), self.terms);
         self.stage = Stage::Building(Family {
             init,
             bulk,
@@ -254,6 +253,7 @@ impl Family {
     /// Makes a body of a vessel whose memory is complete.
     fn enliven(&mut self, image: &ProcessImage, waiter: &Waiter) -> Result<(), String> {
         let vessel = self.vessels.remove(&image.pid).ok_or("registers for a process without memory")?;
+        self.guest.limit(image.pid, vessel.outer, image.supplement.limits);
         let body = Body::complete(vessel, image, &self.filter, &self.init, waiter).map_err(describe)?;
         self.guest.adopt(body, image);
         Ok(())

@@ -228,10 +228,7 @@ fn capture_body(
     let seen = capture(&mut frozen, layout, access, waiter);
     family.guest.return_threads(frozen);
     let mut seen = seen.map_err(describe)?;
-    seen.pid = pid;
-    for thread in &mut seen.threads {
-        family.guest.complete_image(thread);
-    }
+    family.guest.complete_image(pid, &mut seen);
     Ok(seen)
 }
 

@@ -26,7 +26,6 @@ use migration::arrive::groups::Groups;
 use migration::arrive::init::FamilyInit;
 use migration::arrive::vessel::Vessel;
 use migration::process::foothold::Foothold;
-use migration::process::limits::Limits;
 use migration::process::tracee::Waiter;
 use migration::sys::seccomp;
 use migration::travel::digest::Transfer;
@@ -36,7 +35,7 @@ use migration::vdso;
 use tokio::sync::mpsc;
 use transport::endpoint::{Closed, Connection, WardenEndpoint};
 use transport::identity::WardenKey;
-use transport::{KeyHash, ProcessId};
+use transport::{Facts, KeyHash, ProcessId};
 
 use self::build::Preparation;
 use self::lease::{UNHEARD, reason};
@@ -113,8 +112,8 @@ struct GuestWarden {
     home_vdso: Option<vdso::Image>,
     /// What home does for the family.
     terms: Terms,
-    /// On the memory of its processes.
-    limits: Vec<(u32, Limits)>,
+    /// For the image that home is about to send.
+    supplements: Vec<Facts>,
     /// How much the family gives way to others.
     nice: u8,
     waiter: Rc<Waiter>,

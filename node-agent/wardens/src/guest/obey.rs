@@ -69,9 +69,9 @@ impl GuestWarden {
             ToGuest::Facts(home) => {
                 self.home_vdso = facts::vdso(&home);
                 self.terms = facts::terms(&home);
-                self.limits = facts::limits(&home);
                 self.control.send(ToHome::Facts(facts::own()), Bytes::new());
             }
+            ToGuest::Supplements(told) => self.supplements = told,
             ToGuest::Clocks { question, clocks } => self.heard_clocks(question, clocks),
             ToGuest::NewProgram { image, transfer, digest } => {
                 self.await_memory(Arrival::Program { image, transfer, digest }, transfer);
@@ -132,7 +132,8 @@ impl GuestWarden {
                 let clocks = Estimate::default();
                 return self.ask_clocks(Preparation { epoch, foothold, transfer, pages_from, lease, clocks });
             }
-            ToGuest::Accept { epoch, digest, family, transfer } => {
+            ToGuest::Accept { epoch, digest, mut family, transfer } => {
+                family.supplement(&std::mem::take(&mut self.supplements));
                 self.await_memory(Arrival::Family(Ask::Accept(epoch, digest), family), transfer);
             }
             ToGuest::Start { .. } => {
@@ -162,6 +163,7 @@ impl GuestWarden {
             | ToGuest::NewProgram { .. }
             | ToGuest::End { .. }
             | ToGuest::Here
+            | ToGuest::Supplements(_)
             | ToGuest::Facts(_)
             | ToGuest::Clocks { .. } => {}
         }
@@ -181,6 +183,9 @@ impl GuestWarden {
             Answer::Stopped(epoch) => ToHome::Stopped { epoch },
             Answer::Taken(epoch, digest) => {
                 let (family, sent) = self.words.taken.clone().unwrap_or_default();
+                if self.terms.supplements {
+                    self.control.send(ToHome::Supplements(family.supplements()), Bytes::new());
+                }
                 ToHome::Taken { epoch, digest, family, sent }
             }
             Answer::Accepted(epoch, digest) => ToHome::Accepted { epoch, digest },

@@ -65,7 +65,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
         home_name: offer.home_name,
         home_vdso: None,
         terms: Terms::default(),
-        limits: Vec::new(),
+        supplements: Vec::new(),
         nice: offer.needs.nice,
         waiter,
         key,

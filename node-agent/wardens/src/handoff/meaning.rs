@@ -20,6 +20,7 @@ impl ToGuest {
             ToGuest::NewProgram { .. }
             | ToGuest::End { .. }
             | ToGuest::Here
+            | ToGuest::Supplements(_)
             | ToGuest::Clocks { .. }
             | ToGuest::Facts(_) => None,
         }
@@ -34,6 +35,7 @@ impl ToGuest {
             ToGuest::Here => "here",
             ToGuest::Clocks { .. } => "clocks",
             ToGuest::Facts(_) => "facts",
+            ToGuest::Supplements(_) => "supplements",
             asked => asked.ask().map_or("", Ask::name),
         }
     }
@@ -51,6 +53,7 @@ impl ToHome {
             ToHome::AreYouThere => "are you there",
             ToHome::OutOfMemory => "out of memory",
             ToHome::Facts(_) => "facts",
+            ToHome::Supplements(_) => "supplements",
             ToHome::ComeHome { .. } => "come home",
             answer => answer.answer().map_or("", Answer::name),
         }
@@ -73,6 +76,7 @@ impl ToHome {
             | ToHome::AskClocks(_)
             | ToHome::AreYouThere
             | ToHome::OutOfMemory
+            | ToHome::Supplements(_)
             | ToHome::Facts(_)
             | ToHome::ComeHome { .. } => None,
         }

@@ -97,6 +97,11 @@ impl HomeWarden {
                     guest.terms = facts::terms(&facts);
                 }
             }
+            ToHome::Supplements(told) => {
+                if let Some(guest) = self.guests.get_mut(number) {
+                    guest.supplements = told;
+                }
+            }
             ToHome::AreYouThere => {
                 // Of no interest to one that has been dismissed.
                 let _ = self.guests.say(number, ToGuest::Here);

@@ -27,6 +27,8 @@ pub(super) struct Guest {
     pub(super) connection: Connection,
     /// What it has said that it knows.
     pub(super) terms: Terms,
+    /// For the image that it is about to send.
+    pub(super) supplements: Vec<transport::Facts>,
     pub(super) link: Link,
     pub(super) control: Outbox<ToGuest>,
     /// What it makes home keep.

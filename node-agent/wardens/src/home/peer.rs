@@ -77,14 +77,25 @@ impl HomeWarden {
         });
         let (control, events) = (Outbox::new(sender, control), self.events.clone());
         if connection.version() >= WITH_FACTS {
-            control.send(ToGuest::Facts(facts::of_home(self.takes_back(), &self.limits())), Bytes::new());
+            control.send(ToGuest::Facts(facts::of_home(self.takes_back())), Bytes::new());
         }
         let tell = move |contact| drop(events.send(Event::Contact(number, contact)));
         let link = Link::watch(Rc::clone(&self.endpoint), connection.clone(), self.settings.lease, tell);
         let (node, lines) = (node.to_owned(), HashMap::new());
         let terms = Terms::default();
-        let guest =
-            Guest { number, node, accept, connection, terms, link, control, backlog, pages: None, lines };
+        let guest = Guest {
+            number,
+            node,
+            accept,
+            connection,
+            terms,
+            link,
+            control,
+            backlog,
+            pages: None,
+            supplements: Vec::new(),
+            lines,
+        };
         let seat = guest.seat();
         self.guests.connect(guest);
         Ok(seat)

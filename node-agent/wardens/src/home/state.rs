@@ -9,7 +9,6 @@ use ipc_home::deputy::Deputy;
 use migration::cpu::{CpuNeeds, Level};
 use migration::leave::obstacles;
 use migration::leave::sharers::Sharers;
-use migration::process::limits::Limits;
 use migration::procfs;
 use migration::travel::layout::{self, Side};
 use migration::travel::pages::{self};
@@ -145,11 +144,6 @@ impl HomeWarden {
     fn level(&self) -> Option<Level> {
         // Without an answer it needs all that home has.
         if self.deputy.is_some() { self.level } else { common_level(&self.pids()).unwrap_or_default() }
-    }
-
-    /// Those on the memory of each process of the family. Who has just ended has none.
-    pub(super) fn limits(&self) -> Vec<(u32, Limits)> {
-        self.pids().into_iter().filter_map(|pid| Some((pid, Limits::of(pid).ok()?))).collect()
     }
 
     /// How the program was confined when it was started.

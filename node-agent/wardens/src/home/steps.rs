@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ipc_home::deputy::Deputy;
+use migration::process::limits::Limits;
 use migration::travel::handoff::{Answer, Ask, Digest, Seat};
 use migration::travel::image::FamilyImage;
 use transport::Epoch;
@@ -162,9 +163,10 @@ impl HomeWarden {
         let transfer = self.under_way()?.transfer;
         self.guests.say(number, ToGuest::Take { epoch, transfer })?;
         let answer = self.answer_of(number, Ask::Take(epoch)).await?;
-        let ToHome::Taken { digest, family, sent, .. } = answer else {
+        let ToHome::Taken { digest, mut family, sent, .. } = answer else {
             return Err("the guest warden has not sent the family".to_owned());
         };
+        family.supplement(&self.guests.get_mut(number).ok_or(GONE)?.supplements);
         if !self.is_coming_home() {
             family.processes.iter().try_for_each(|image| self.check_level(image))?;
         }
@@ -184,8 +186,15 @@ impl HomeWarden {
     /// The family becomes complete there.
     async fn give_to(&mut self, number: u64, epoch: Epoch, digest: Digest) -> Result<(), String> {
         let moving = self.under_way()?;
-        let (family, transfer) = (moving.family.clone(), moving.transfer);
+        let (mut family, transfer) = (moving.family.clone(), moving.transfer);
         self.agree(&family).await?;
+        if self.guests.get_mut(number).is_some_and(|guest| guest.terms.supplements) {
+            for process in &mut family.processes {
+                // One that has just ended has none.
+                process.supplement.limits = Limits::of(process.pid).ok();
+            }
+            self.guests.say(number, ToGuest::Supplements(family.supplements()))?;
+        }
         self.guests.say(number, ToGuest::Accept { epoch, digest, family, transfer })?;
         self.answer_of(number, Ask::Accept(epoch, digest)).await?;
         Ok(())
