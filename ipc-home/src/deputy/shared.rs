@@ -1,8 +1,10 @@
-//! Memory that processes of the family share, as home keeps it. While they are away it is empty here, where only deputies have it
+//! Memory that processes of the family share, as home keeps it. While they are away nobody sees it here, where only deputies have it
 //! mapped, and its content comes back into the very same memory.
 //!
 //! Some of it is a file, too. Calls of the family on such a file bring it home, and whoever else opens one by its name waits until
 //! it is there.
+
+mod lifetime;
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -16,6 +18,7 @@ use migration::leave::sharers;
 use migration::procfs::{self, MapLine};
 use migration::sys::openings::Opening;
 use migration::travel::image::{Backing, Layout};
+use migration::travel::pages::PAGE;
 use migration::travel::shared;
 
 use super::guard::Guard;
@@ -36,6 +39,8 @@ pub struct SharedMemory {
     waiting: Vec<Opening>,
     /// It takes the kernel 0.1 ms for a mebibyte.
     freeing: Option<JoinHandle<()>>,
+    /// What was kept when the guest last gave some back, by [`SharedMemory::weight`].
+    kept: u64,
 }
 
 #[derive(Debug)]
@@ -143,10 +148,15 @@ impl SharedMemory {
         sharers::has_open(pid, &numbers.collect())
     }
 
-    /// Gives back what it takes here, which is elsewhere or of no use.
+    /// Gives back what it takes here, which is elsewhere or of no use. What others can find keeps its content, which must not
+    /// get lost with the guest.
     pub fn free(&mut self) {
-        let files: io::Result<Vec<File>> =
-            self.memories.values().map(|memory| memory.file.try_clone()).collect();
+        let files: io::Result<Vec<File>> = self
+            .memories
+            .values()
+            .filter(|memory| memory.bytes > PAGE && !memory.has_name())
+            .map(|memory| memory.file.try_clone())
+            .collect();
         self.settle();
         match files {
             Ok(files) if files.is_empty() => {}

@@ -66,9 +66,12 @@ impl Guest {
             Standing::Waiting(task, call) => {
                 self.call_at_home(tid, task, call, ("a call on shared memory as a file", libc::EIO))
             }
-            Standing::Trapped(task, Trapped::Map { addr, length, at_exit }) => {
-                self.map_itself(tid, task, at_exit.then_some((addr, length)))
-            }
+            Standing::Trapped(task, Trapped::Map { addr, length, at_exit }) => self.map_itself(
+                tid,
+                task,
+                at_exit.then_some((addr, length)),
+                ("mmap of a shared writable file", libc::ENODEV),
+            ),
             // It stands still: the call is made again wherever it goes on.
             other => {
                 thread.standing = other;
@@ -79,7 +82,13 @@ impl Guest {
     }
 
     /// Gives back the addresses that were taken for a mapping, if any, and has the program make it at home.
-    fn map_itself(&mut self, tid: u32, task: Stopped, taken: Option<(u64, u64)>) -> Standing {
+    pub(super) fn map_itself(
+        &mut self,
+        tid: u32,
+        task: Stopped,
+        taken: Option<(u64, u64)>,
+        need: (&'static str, i32),
+    ) -> Standing {
         let (waiter, code) = (Rc::clone(&self.waiter), self.foothold.code());
         let task = match taken {
             None => Ok(task),
@@ -90,7 +99,7 @@ impl Guest {
         };
         let registers = task.and_then(|task| Ok((task.registers()?, task)));
         let Ok((registers, task)) = registers else { return Standing::Lost };
-        self.trap_at_home(tid, task, &registers, ("mmap of a shared writable file", libc::ENODEV))
+        self.trap_at_home(tid, task, &registers, need)
     }
 
     /// Asks home how the file is open that this call writes to.

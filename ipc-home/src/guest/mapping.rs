@@ -3,6 +3,7 @@
 //! The body takes anonymous memory at an address that its own kernel finds; home maps the file at the same address in
 //! the deputy; the pages are fetched when they are touched.
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::rc::Rc;
@@ -146,21 +147,16 @@ impl Guest {
             let mut pages = content.iter();
             pages.try_for_each(|(at, page)| all.file().write_all_at(page, place.start + at))
         });
-        let Ok(mut remote) = Remote::trapping(&waiter, task, self.foothold.code()) else {
-            return Standing::Lost;
-        };
-        let mapped = match &room {
-            Ok(_) => all.map(&mut remote, &vma),
-            Err(_) if at_exit => {
-                remote.must("giving addresses back", libc::SYS_munmap, [start, length, 0, 0, 0, 0]).map(drop)
-            }
-            Err(_) => Ok(()),
-        };
-        let Ok(task) = mapped.and_then(|()| remote.leave()) else { return Standing::Lost };
         if let Err(error) = room {
             tracing::warn!(tid, %error, "no room for shared memory");
-            return skip(task, &registers, -i64::from(libc::ENOMEM));
+            let need = ("more shared memory than its guest gives", libc::ENOMEM);
+            return self.map_itself(tid, task, at_exit.then_some((start, length)), need);
         }
+        let mapped = Remote::trapping(&waiter, task, self.foothold.code()).and_then(|mut remote| {
+            all.map(&mut remote, &vma)?;
+            remote.leave()
+        });
+        let Ok(task) = mapped else { return Standing::Lost };
         if let Some(process) = self.threads.get(&tid).and_then(|thread| self.processes.get_mut(&thread.pid)) {
             process.sharing.push(vma.start..vma.end);
         }
@@ -169,6 +165,17 @@ impl Guest {
         } else {
             skip(task, &registers, start.cast_signed())
         }
+    }
+
+    /// The numbers of the shared memory that any process has mapped; `None` while that cannot be told for sure.
+    #[must_use]
+    pub fn mapped_memory(&self) -> Option<HashSet<u64>> {
+        let mut mapped = HashSet::new();
+        for process in self.processes.values() {
+            mapped.extend(process.shared.mapped_in(process.outer).ok()?);
+        }
+        // A child may have what its parent has unmapped since.
+        (!self.gives_birth()).then_some(mapped)
     }
 
     /// Whether some of these addresses are mapped at home, too: pages of a file, or memory that others may share.

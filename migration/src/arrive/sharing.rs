@@ -16,7 +16,9 @@ use crate::arrive::mappings::advise;
 use crate::process::batch::Batch;
 use crate::process::remote::Remote;
 use crate::process::tracee::TraceError;
+use crate::procfs;
 use crate::travel::image::{Backing, Vma};
+use crate::travel::shared;
 
 /// The handle to it, shared by whoever maps, reads or fills it.
 #[derive(Clone, Debug)]
@@ -27,8 +29,8 @@ struct Inner {
     file: File,
     /// For those who may only read.
     read_only: File,
-    /// In the order of their parts.
-    memories: Mutex<Vec<Memory>>,
+    /// In the order of their parts; a part that was given back is used again.
+    memories: Mutex<Vec<Option<Memory>>>,
     /// The sum of the sizes may be so much: it is not the family's control group that pays for what comes from elsewhere.
     bytes_max: u64,
 }
@@ -74,15 +76,18 @@ impl SharedMemory {
     /// When the family may not have so much.
     pub fn make_room(&self, number: u64, bytes: u64) -> io::Result<Range<u64>> {
         let mut memories = self.lock();
-        let others = memories.iter().filter(|memory| memory.number != number).map(|memory| memory.bytes);
+        let others =
+            memories.iter().flatten().filter(|memory| memory.number != number).map(|memory| memory.bytes);
         let is_too_much = others.fold(bytes, u64::saturating_add) > self.0.bytes_max.min(PART_BYTES);
-        let at = memories.iter().position(|memory| memory.number == number).unwrap_or(memories.len());
+        let at = part_of(&memories, number)
+            .or_else(|| memories.iter().position(Option::is_none))
+            .unwrap_or(memories.len());
         if is_too_much || at as u64 >= PARTS_MAX {
             return Err(io::Error::other("its shared memory is more than a family may have here"));
         }
         match memories.get_mut(at) {
-            Some(memory) => memory.bytes = bytes,
-            None => memories.push(Memory { number, bytes }),
+            Some(part) => *part = Some(Memory { number, bytes }),
+            None => memories.push(Some(Memory { number, bytes })),
         }
         let start = at as u64 * PART_BYTES;
         Ok(start..start + bytes)
@@ -92,16 +97,40 @@ impl SharedMemory {
     #[must_use]
     pub fn place(&self, number: u64) -> Option<Range<u64>> {
         let memories = self.lock();
-        let at = memories.iter().position(|memory| memory.number == number)?;
+        let at = part_of(&memories, number)?;
         let start = at as u64 * PART_BYTES;
-        Some(start..start + memories[at].bytes)
+        Some(start..start + memories[at]?.bytes)
+    }
+
+    /// The numbers of all, mapped or not.
+    #[must_use]
+    pub fn numbers(&self) -> Vec<u64> {
+        self.lock().iter().flatten().map(|memory| memory.number).collect()
+    }
+
+    /// Gives one back that nobody will see again; false if it is not here, or stays.
+    #[must_use]
+    pub fn release(&self, number: u64) -> bool {
+        let mut memories = self.lock();
+        let Some(at) = part_of(&memories, number) else { return false };
+        let start = at as u64 * PART_BYTES;
+        shared::free(self.file(), start..start + PART_BYTES).is_ok() && memories[at].take().is_some()
+    }
+
+    /// The numbers of those that a process has mapped.
+    ///
+    /// # Errors
+    /// When it is gone.
+    pub fn mapped_in(&self, outer: u32) -> io::Result<Vec<u64>> {
+        let maps = procfs::maps(outer)?.into_iter().filter(|map| map.name == MAPPED_NAME);
+        Ok(maps.filter_map(|map| Some(self.at(map.offset)?.0)).collect())
     }
 
     /// What lies at this offset of the file: its number, and where in it that is.
     #[must_use]
     pub fn at(&self, offset: u64) -> Option<(u64, u64)> {
         let part = usize::try_from(offset / PART_BYTES).ok()?;
-        Some((self.lock().get(part)?.number, offset % PART_BYTES))
+        Some((self.lock().get(part)?.as_ref()?.number, offset % PART_BYTES))
     }
 
     /// Maps a part of it in a process, over whatever is there.
@@ -129,9 +158,13 @@ impl SharedMemory {
         advise(batch, vma);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Memory>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<Option<Memory>>> {
         self.0.memories.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn part_of(memories: &[Option<Memory>], number: u64) -> Option<usize> {
+    memories.iter().position(|part| part.is_some_and(|memory| memory.number == number))
 }
 
 /// There is one for each family.

@@ -196,13 +196,18 @@ impl Sharing {
 /// Whether a process has one of these open as a file.
 #[must_use]
 pub fn has_open(pid: u32, memories: &BTreeSet<u64>) -> bool {
+    open_in(pid).any(|number| memories.contains(&number))
+}
+
+/// The numbers of the memory that a process has open as files.
+pub fn open_in(pid: u32) -> impl Iterator<Item = u64> {
     let entries = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    let mut links = entries.map(|entry| entry.path());
-    links.any(|link| {
-        let is_memory = fs::read_link(&link).is_ok_and(|target| shared::is_name(&target.to_string_lossy()));
-        let number = || shared::of_file(&fs::metadata(&link).ok()?);
-        is_memory && number().is_some_and(|number| memories.contains(&number))
-    })
+    let is_memory =
+        |link: &PathBuf| fs::read_link(link).is_ok_and(|target| shared::is_name(&target.to_string_lossy()));
+    entries
+        .map(|entry| entry.path())
+        .filter(is_memory)
+        .filter_map(|link| shared::of_file(&fs::metadata(link).ok()?))
 }
 
 fn pids() -> io::Result<BTreeSet<u32>> {

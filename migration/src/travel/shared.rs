@@ -63,16 +63,23 @@ pub fn open(pid: u32, mapping: &Range<u64>, writes: bool) -> io::Result<File> {
 pub fn written(file: &File, part: Range<u64>) -> io::Result<Vec<Range<u64>>> {
     let mut found = Vec::new();
     let mut at = part.start;
-    while at < part.end {
-        let start = match seek(file, SeekFrom::Data(at)) {
-            Ok(start) if start < part.end => start,
-            Ok(_) | Err(Errno::NXIO) => break,
-            Err(error) => return Err(error.into()),
-        };
+    while let Some(start) = next_written(file, at)?.filter(|start| *start < part.end) {
         at = seek(file, SeekFrom::Hole(start))?.min(part.end);
         found.push(start..at);
     }
     Ok(found)
+}
+
+/// Where the next byte lies that was ever written, from this one on.
+///
+/// # Errors
+/// The kernel's.
+pub fn next_written(file: &File, from: u64) -> io::Result<Option<u64>> {
+    match seek(file, SeekFrom::Data(from)) {
+        Ok(start) => Ok(Some(start)),
+        Err(Errno::NXIO) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Gives a part of it back: it is zero again.

@@ -149,6 +149,15 @@ pub(super) enum ToGuest {
     Facts(Facts),
     /// Of the processes of the `Accept` that follows. For guests whose facts name supplements.
     Supplements(Vec<Facts>),
+    /// Nobody can open the shared memory of these numbers any more: give back what nobody has mapped.
+    Release(Vec<u64>),
+    /// The family has ended, and this shared memory outlives it: send the next stretch that was written.
+    ReadShared {
+        /// Its number.
+        memory: u64,
+        /// Home has what lies before this offset.
+        from: u64,
+    },
 }
 
 /// From a guest warden to the home warden.
@@ -236,4 +245,16 @@ pub(super) enum ToHome {
     },
     /// Of the processes of the `Taken` that follows. For homes whose facts name supplements.
     Supplements(Vec<Facts>),
+    /// The answer to `Release`: these are given back.
+    Released(Vec<u64>),
+    /// The answer to `ReadShared`; none for memory that has never come here.
+    Shared(Option<Stretch>),
+}
+
+/// A part of shared memory. Between what was asked for and its start all is zero.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Stretch {
+    pub(super) start: u64,
+    #[serde(with = "transport::wire::bytes")]
+    pub(super) content: Vec<u8>,
 }

@@ -35,7 +35,8 @@ pub(super) struct Shared {
 }
 
 impl SharedMemory {
-    /// Finds what a process has mapped. What it has unmapped since needs no copy, unless it stands still.
+    /// Finds what a process has mapped at home. What it has unmapped since needs no copy, unless it stands still. A guest has
+    /// the only copy also of what nobody has mapped at the moment, so all that it has goes.
     ///
     /// # Errors
     /// When some cannot be opened.
@@ -45,20 +46,37 @@ impl SharedMemory {
         layout: &Layout,
         still: bool,
     ) -> io::Result<()> {
+        if let Side::Guest { shared, .. } = side {
+            for number in shared.numbers() {
+                if let Some(place) = shared.place(number).filter(|_| !self.knows(number)) {
+                    self.add(number, shared.file().try_clone()?, place);
+                }
+            }
+            return Ok(());
+        }
         for vma in &layout.vmas {
             let Backing::Shared { memory: number, .. } = vma.backing else { continue };
-            if self.0.iter().any(|known| known.number == number) {
+            if self.knows(number) {
                 continue;
             }
-            match locate(outer, side, vma, number) {
-                Ok((file, place)) => {
-                    self.0.push(Shared { number, file, place, sent: Digests::default(), layout: None });
+            match shared::open(outer, &(vma.start..vma.end), false) {
+                Ok(file) => {
+                    let bytes = file.metadata()?.len();
+                    self.add(number, file, 0..bytes);
                 }
                 Err(_) if !still => {}
                 Err(error) => return Err(error),
             }
         }
         Ok(())
+    }
+
+    fn knows(&self, number: u64) -> bool {
+        self.0.iter().any(|known| known.number == number)
+    }
+
+    fn add(&mut self, number: u64, file: File, place: Range<u64>) {
+        self.0.push(Shared { number, file, place, sent: Digests::default(), layout: None });
     }
 
     /// By the number that stands for it on the wire.
@@ -74,17 +92,6 @@ impl SharedMemory {
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
-}
-
-/// Where the content is of what a process has mapped.
-fn locate(outer: u32, side: &Side, vma: &Vma, number: u64) -> io::Result<(File, Range<u64>)> {
-    if let Side::Guest { shared, .. } = side {
-        let place = shared.place(number).ok_or(io::ErrorKind::NotFound)?;
-        return Ok((shared.file().try_clone()?, place));
-    }
-    let file = shared::open(outer, &(vma.start..vma.end), false)?;
-    let bytes = file.metadata()?.len();
-    Ok((file, 0..bytes))
 }
 
 impl Shared {

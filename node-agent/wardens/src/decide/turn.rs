@@ -43,7 +43,7 @@ pub(crate) fn next(standing: Standing) -> Option<Turn> {
         () if has_programs => Some(Turn::Programs),
         () if is_lost => Some(Turn::EndFamily),
         // A thread of it waits for that.
-        () if is_summoned => Some(Turn::ComeHome),
+        () if is_summoned && !has_ended => Some(Turn::ComeHome),
         () if has_questions => Some(Turn::Answer),
         () if is_away => has_ended.then_some(Turn::Leave),
         () => is_alone.then_some(Turn::Leave),
@@ -69,7 +69,8 @@ mod tests {
         all.has_programs = false;
         assert_eq!(next(all), Some(Turn::EndFamily));
         all.is_lost = false;
-        assert_eq!(next(all), Some(Turn::ComeHome));
+        assert_eq!(next(Standing { has_ended: false, ..all }), Some(Turn::ComeHome));
+        assert_eq!(next(all), Some(Turn::Answer), "nobody is left to come home");
         all.is_summoned = false;
         assert_eq!(next(all), Some(Turn::Answer));
         all.has_questions = false;

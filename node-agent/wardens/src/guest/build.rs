@@ -1,7 +1,6 @@
 //! Building what home sends: empty processes, then bodies, then new programs.
 
 use std::collections::HashMap;
-use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +12,11 @@ use migration::arrive::body::{Body, FilterInstruction};
 use migration::arrive::groups::Groups;
 use migration::arrive::init::FamilyInit;
 use migration::arrive::vessel::{BuildError, Vessel};
-use migration::back::staging::Piece;
 use migration::process::foothold::Foothold;
 use migration::process::tracee::Waiter;
 use migration::travel::digest::Transfer;
 use migration::travel::handoff::{Ask, Digest};
 use migration::travel::image::{FamilyImage, ProcessImage};
-use migration::travel::shared;
 use transport::{Epoch, KeyHash};
 
 use super::clocks::{self, Estimate};
@@ -220,19 +217,6 @@ impl GuestWarden {
 }
 
 impl Family {
-    /// Where the content of shared memory goes.
-    fn room_for_shared(&self, memory: u64, bytes: u64, plan: &Plan) -> io::Result<Target> {
-        let all = self.init.shared();
-        let place = all.make_room(memory, bytes)?;
-        if plan.fresh {
-            shared::free(all.file(), place.clone())?;
-        }
-        let gone = plan.gone.iter().map(|run| place.start + run.start..place.start + run.end());
-        gone.into_iter().try_for_each(|part| shared::free(all.file(), part))?;
-        let staged = Some(vec![Piece { start: 0, end: bytes, at: place.start }]);
-        Ok(Target { memory: all.file().try_clone()?, uffd: None, staged })
-    }
-
     fn vessel(
         &self,
         former: Option<Vessel>,

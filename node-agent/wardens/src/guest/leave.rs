@@ -154,6 +154,10 @@ impl GuestWarden {
     fn send_rest(&mut self, ask: Ask, transfer: u64) -> Result<(), String> {
         let waiter = Rc::clone(&self.waiter);
         let Stage::Living(family) = &mut self.stage else { return Err(NO_FAMILY.to_owned()) };
+        if family.guest.processes().is_empty() && !family.init.shared().numbers().is_empty() {
+            // Home fetches what outlives it.
+            return Err("the family has ended".to_owned());
+        }
         let mut memory = Vec::new();
         for source in sources(family)? {
             let (layout, _) = layout::read(source.outer, &source.side).map_err(describe)?;

@@ -7,6 +7,7 @@ mod lease;
 mod leave;
 mod lines;
 mod obey;
+mod shared;
 mod start;
 mod status;
 

@@ -72,6 +72,8 @@ impl GuestWarden {
                 self.control.send(ToHome::Facts(facts::own()), Bytes::new());
             }
             ToGuest::Supplements(told) => self.supplements = told,
+            ToGuest::Release(numbers) => self.release_shared(numbers),
+            ToGuest::ReadShared { memory, from } => self.read_shared(memory, from),
             ToGuest::Clocks { question, clocks } => self.heard_clocks(question, clocks),
             ToGuest::NewProgram { image, transfer, digest } => {
                 self.await_memory(Arrival::Program { image, transfer, digest }, transfer);
@@ -163,6 +165,8 @@ impl GuestWarden {
             | ToGuest::NewProgram { .. }
             | ToGuest::End { .. }
             | ToGuest::Here
+            | ToGuest::Release(_)
+            | ToGuest::ReadShared { .. }
             | ToGuest::Supplements(_)
             | ToGuest::Facts(_)
             | ToGuest::Clocks { .. } => {}

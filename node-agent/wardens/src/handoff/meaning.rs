@@ -20,6 +20,8 @@ impl ToGuest {
             ToGuest::NewProgram { .. }
             | ToGuest::End { .. }
             | ToGuest::Here
+            | ToGuest::Release(_)
+            | ToGuest::ReadShared { .. }
             | ToGuest::Supplements(_)
             | ToGuest::Clocks { .. }
             | ToGuest::Facts(_) => None,
@@ -35,6 +37,8 @@ impl ToGuest {
             ToGuest::Here => "here",
             ToGuest::Clocks { .. } => "clocks",
             ToGuest::Facts(_) => "facts",
+            ToGuest::Release(_) => "release",
+            ToGuest::ReadShared { .. } => "read shared",
             ToGuest::Supplements(_) => "supplements",
             asked => asked.ask().map_or("", Ask::name),
         }
@@ -53,6 +57,8 @@ impl ToHome {
             ToHome::AreYouThere => "are you there",
             ToHome::OutOfMemory => "out of memory",
             ToHome::Facts(_) => "facts",
+            ToHome::Released(_) => "released",
+            ToHome::Shared(_) => "shared",
             ToHome::Supplements(_) => "supplements",
             ToHome::ComeHome { .. } => "come home",
             answer => answer.answer().map_or("", Answer::name),
@@ -76,6 +82,8 @@ impl ToHome {
             | ToHome::AskClocks(_)
             | ToHome::AreYouThere
             | ToHome::OutOfMemory
+            | ToHome::Released(_)
+            | ToHome::Shared(_)
             | ToHome::Supplements(_)
             | ToHome::Facts(_)
             | ToHome::ComeHome { .. } => None,

@@ -62,7 +62,7 @@ impl HomeWarden {
         }
     }
 
-    fn leave(&self, kind: &str, text: &str) {
+    pub(super) fn leave(&self, kind: &str, text: &str) {
         let word = self.settings.control.with_extension(kind);
         if let Err(error) = write_whole(&word, text) {
             tracing::warn!(path = %word.display(), %error, "nobody will be told of the end of this family");

@@ -102,6 +102,11 @@ impl HomeWarden {
                     guest.supplements = told;
                 }
             }
+            ToHome::Released(numbers) => {
+                if self.present().is_some_and(|guest| guest.number == number) {
+                    self.shared().release(&numbers);
+                }
+            }
             ToHome::AreYouThere => {
                 // Of no interest to one that has been dismissed.
                 let _ = self.guests.say(number, ToGuest::Here);

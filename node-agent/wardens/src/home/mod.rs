@@ -18,6 +18,7 @@ mod recall;
 mod refused;
 mod relocate;
 mod rights;
+mod shared;
 mod state;
 mod steps;
 mod summons;
@@ -230,6 +231,7 @@ impl HomeWarden {
                 }
                 Ok(Turn::Leave) => {
                     if let Some(number) = self.present().map(|guest| guest.number) {
+                        self.fetch_outliving(number).await;
                         self.dismiss(number, self.residence().promised());
                     }
                     return Ok(());

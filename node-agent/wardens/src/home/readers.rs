@@ -97,6 +97,9 @@ impl HomeWarden {
     /// The program has mapped another file while it is away.
     pub(super) fn keep_new_files(&mut self, pid: u32) {
         self.hear_of_openings();
+        if self.under_way.is_none() && self.shared().has_grown() {
+            self.sweep_shared();
+        }
         if let Ok(Err(_)) = self.leases.keep(pid) {
             self.is_written_to();
         }

@@ -104,6 +104,7 @@ impl HomeWarden {
 
     /// The guest sends memory while the family runs there.
     async fn copy_on(&mut self, number: u64, epoch: Epoch) -> Result<(), String> {
+        self.sweep_shared();
         let copied = self.copy_with(number, epoch, true).await;
         let Err(reason) = copied else { return self.is_soon_sent() };
         if !self.is_coming_home() || !self.hears(number) {

@@ -1,0 +1,62 @@
+//! Shared memory beyond its mappings: the guest gives back what nobody can reach, and home fetches what outlives the family.
+
+use std::os::unix::fs::FileExt;
+
+use ipc_home::deputy::Deputy;
+use machine::config::LOST_FILE;
+use migration::travel::shared;
+
+use super::HomeWarden;
+use super::peer::STEP_LIMIT;
+use crate::common::describe;
+use crate::handoff::{Stretch, ToGuest, ToHome};
+
+impl HomeWarden {
+    /// Tells the guest what lives by its mappings alone. Not while memory is being sent.
+    pub(super) fn sweep_shared(&mut self) {
+        let family: Vec<u32> = self.deputy.iter().flat_map(Deputy::pids).collect();
+        let unreachable = self.shared().unreachable(&family);
+        if let Some(guest) =
+            self.present().filter(|guest| guest.terms.shares_memory && !unreachable.is_empty())
+        {
+            // One that is gone has nothing to give back.
+            let _ = self.guests.say(guest.number, ToGuest::Release(unreachable));
+        }
+    }
+
+    /// The family has ended at this guest. Whoever opens what it has left waits until this warden is done.
+    pub(super) async fn fetch_outliving(&mut self, guest: u64) {
+        for (memory, bytes) in self.shared().outliving() {
+            if let Err(reason) = self.fetch_shared(guest, memory, bytes).await {
+                self.leave(
+                    LOST_FILE,
+                    &format!("what it wrote to shared memory did not all come home: {reason}"),
+                );
+            }
+        }
+        // Those who wait go on.
+        (self.openings, *self.shared()) = Default::default();
+    }
+
+    async fn fetch_shared(&mut self, guest: u64, memory: u64, bytes: u64) -> Result<(), String> {
+        let file = self.shared().place(memory, false, &[]).map_err(describe)?;
+        let answer = |message: &ToHome| match message {
+            ToHome::Shared(stretch) => Some(Ok(stretch.clone())),
+            _ => None,
+        };
+        let mut from = 0;
+        while from < bytes {
+            self.guests.say(guest, ToGuest::ReadShared { memory, from })?;
+            let Some(Stretch { start, mut content }) = self.hear(guest, STEP_LIMIT, answer).await? else {
+                break;
+            };
+            let start = if content.is_empty() { bytes } else { start.clamp(from, bytes) };
+            content.truncate(usize::try_from(bytes - start).unwrap_or(usize::MAX));
+            shared::free(&file, from..start)
+                .and_then(|()| file.write_all_at(&content, start))
+                .map_err(describe)?;
+            from = start + content.len() as u64;
+        }
+        Ok(())
+    }
+}
