@@ -20,7 +20,7 @@ pub struct MapLine {
     pub offset: u64,
     /// `major:minor` as printed.
     pub device: String,
-    /// 0 for anonymous memory.
+    /// 0 for anonymous memory, and for nothing else.
     pub inode: u64,
     /// Path, `[name]` or empty.
     pub name: String,
@@ -31,6 +31,12 @@ impl MapLine {
     #[must_use]
     pub fn is_special(&self) -> bool {
         matches!(self.name.as_str(), "[vdso]" | "[vvar]" | "[vvar_vclock]" | "[vsyscall]")
+    }
+
+    /// The id of the System V segment that it shows.
+    #[must_use]
+    pub fn segment(&self) -> Option<u64> {
+        is_segment(&self.name).then_some(self.inode & !SEGMENT)
     }
 }
 
@@ -196,10 +202,17 @@ fn map_line(line: &str) -> Option<MapLine> {
         shared: letters.get(3) == Some(&b's'),
         offset: u64::from_str_radix(offset, 16).ok()?,
         device: device.to_owned(),
-        inode: inode.parse().ok()?,
+        inode: inode.parse::<u64>().ok()? | if is_segment(name) { SEGMENT } else { 0 },
         name: name.to_owned(),
     })
 }
+
+fn is_segment(name: &str) -> bool {
+    name.starts_with("/SYSV") && name.ends_with(" (deleted)")
+}
+
+/// In place of an inode the kernel shows the id of a segment, which may be 0 or the inode of other memory: this bit sets it apart.
+const SEGMENT: u64 = 1 << 40;
 
 /// Of a hundred answers about a program that does nothing but split and join mappings, fewer than one was of no use.
 const READS_MAX: u32 = 20;

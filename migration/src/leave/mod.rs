@@ -5,6 +5,7 @@ pub mod deputize;
 pub mod freeze;
 
 pub mod obstacles;
+pub(crate) mod segments;
 pub mod sharers;
 pub mod unused;
 pub mod waits;

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use rustix::fs::{SealFlags, fcntl_get_seals};
 
+use super::segments;
 use crate::procfs::{self, MapLine};
 use crate::sys::kcmp;
 use crate::travel::shared;
@@ -163,7 +164,9 @@ struct Sharing {
 impl Sharing {
     fn of(pid: u32) -> io::Result<Sharing> {
         let mut sharing = Sharing::default();
-        for map in procfs::maps(pid)? {
+        for map in
+            procfs::maps(pid)?.into_iter().filter(|map| map.segment().is_none() || segments::are_ours(pid))
+        {
             if let Some(memory) = shared::at_home(&map) {
                 let place = format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end);
                 sharing.shared.insert(memory, place.into());

@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use crate::addresses::{FOOTHOLD_STEP, FOOTHOLDS};
 use crate::arrive::sharing::{self, SharedMemory};
+use crate::leave::segments;
 use crate::process::scratch;
 use crate::procfs::{self, MapLine};
 use crate::travel::image::{Advice, Backing, Layout, SpecialVma, Vma};
@@ -19,6 +20,13 @@ pub struct Tie {
     pub mapping: String,
     /// Why it cannot move.
     pub reason: &'static str,
+}
+
+impl Tie {
+    fn of(map: &MapLine, reason: &'static str) -> Tie {
+        let range = format!("{:x}-{:x}", map.start, map.end);
+        Tie { mapping: if map.name.is_empty() { range } else { format!("{range} {}", map.name) }, reason }
+    }
 }
 
 impl std::fmt::Display for Tie {
@@ -69,6 +77,12 @@ pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<Tie>)> {
             layout.special.push(SpecialVma { name: map.name, start: map.start, end: map.end });
             continue;
         }
+        if map.segment().is_some() && !segments::may_leave(pid, &map, &memory) {
+            ties.push(Tie::of(
+                &map,
+                "memory of shmget that others can attach; it moves once it is removed (IPC_RMID)",
+            ));
+        }
         let vma = classify(&map, &flags, side, &mut ties);
         layout.vmas.push(vma);
     }
@@ -82,18 +96,14 @@ fn classify(map: &MapLine, flags: &HashMap<u64, Vec<String>>, side: &Side, ties:
     let none = Vec::new();
     let flags = flags.get(&map.start).unwrap_or(&none);
     let has = |flag: &str| flags.iter().any(|found| found == flag);
-    let mut tie = |reason| {
-        let range = format!("{:x}-{:x}", map.start, map.end);
-        let mapping = if map.name.is_empty() { range } else { format!("{range} {}", map.name) };
-        ties.push(Tie { mapping, reason });
-    };
+    let mut tie = |reason| ties.push(Tie::of(map, reason));
     let memory = match side {
         Side::Home | Side::HomeTracked => shared::at_home(map).map(|memory| (memory, map.offset)),
         Side::Guest { shared, .. } if map.name == sharing::MAPPED_NAME => shared.at(map.offset),
         Side::Guest { .. } => None,
     };
     if has("sh") && memory.is_none() && !is_published_only(&map.name) {
-        tie("writable memory shared with a file, or by shmget");
+        tie("writable memory shared with a file");
     } else if has("io") || has("pf") {
         tie("memory of a device");
     } else if has("sl") {

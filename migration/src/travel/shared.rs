@@ -1,5 +1,5 @@
-//! Memory that several processes can have, as `mmap` with `MAP_SHARED`, `memfd_create`, `shm_open` and `sem_open` make it: by what it
-//! is known at every node.
+//! Memory that several processes can have, as `mmap` with `MAP_SHARED`, `memfd_create`, `shm_open`, `sem_open` and `shmget`
+//! make it: by what it is known at every node.
 //!
 //! To the kernel it is a file in memory, also where no program has opened one. Its file system and its inode number at home stand for
 //! it everywhere.
@@ -17,7 +17,7 @@ use crate::procfs::MapLine;
 /// The number of the memory that a mapping at home shows.
 #[must_use]
 pub fn at_home(map: &MapLine) -> Option<u64> {
-    let is_memory = map.shared && (map.name == ANONYMOUS || is_name(&map.name));
+    let is_memory = map.shared && (map.name == ANONYMOUS || map.segment().is_some() || is_name(&map.name));
     let (major, minor) = map.device.split_once(':').filter(|_| is_memory)?;
     let [major, minor] = [major, minor].map(|number| u32::from_str_radix(number, 16).ok());
     number(major?, minor?, map.inode)
@@ -147,7 +147,7 @@ mod tests {
             ("/memfd:pool (deleted)", Some(1 << 48 | 7)),
             ("/dev/shm/pool", Some(1 << 48 | 7)),
             ("/memfd:pool", None),
-            ("/SYSV00000000 (deleted)", None),
+            ("/SYSV00000000 (deleted)", Some(1 << 48 | 7)),
             ("/var/lib/data.mdb", None),
             ("", None),
         ] {
