@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 
+use migration::sys::ptrace::RESTART_ALWAYS;
 use migration::travel::image::SignalAction;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use serde::{Deserialize, Serialize};
@@ -146,10 +147,23 @@ pub enum ToBody {
     },
 }
 
+impl ToBody {
+    /// The same for a guest that knows no supplements. It may ask for an answer that was meant for the guest before it.
+    #[must_use]
+    pub fn for_earlier_version(self) -> ToBody {
+        match self {
+            ToBody::ComeHome { seq } => {
+                ToBody::Return { seq, result: RESTART_ALWAYS, file: FileClass::Other }
+            }
+            message => message,
+        }
+    }
+}
+
 /// What a descriptor is, as far as a call in pieces cares.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileClass {
-    /// A regular file or a block device.
+    /// A regular file, a block device, or a device that never lets its reader wait.
     Regular,
     /// A stream socket.
     Stream,

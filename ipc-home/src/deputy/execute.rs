@@ -1,8 +1,6 @@
 //! Doing one piece of work in a shadow thread, and telling how it ended.
 
-use std::fs;
 use std::io;
-use std::os::unix::fs::FileTypeExt;
 
 use bytes::Bytes;
 use migration::arrive::work::Work as Hands;
@@ -16,6 +14,7 @@ use migration::travel::image::SignalAction;
 
 use super::Deputy;
 use super::births::birth_flags;
+use super::descriptors::{file_class, may_cut_a_message};
 use super::mapped::{Mapped, is_shared_writable};
 use super::restart::interrupted_before;
 use super::state::{Effect, Shadow, Thread};
@@ -50,6 +49,12 @@ impl Deputy {
             }
             Work::Action(signal, action) => {
                 let task = self.mirror_action(thread, task, signal, action)?;
+                Ok(thread.park(task))
+            }
+            Work::Call { seq, request, .. }
+                if self.guest_comes_home && may_cut_a_message(thread.pid, &request) =>
+            {
+                self.come_home(thread, tid, seq);
                 Ok(thread.park(task))
             }
             Work::Call { seq, request, image, issue } => self.call(thread, task, seq, request, &image, issue),
@@ -259,19 +264,6 @@ impl Deputy {
         let task = hands.remote.release()?;
         task.set_mask(mask)?;
         Ok(task)
-    }
-}
-
-/// What a descriptor of the deputy is.
-pub(super) fn file_class(pid: u32, fd: u64) -> FileClass {
-    let Ok(seen) = fs::metadata(format!("/proc/{pid}/fd/{fd}")) else { return FileClass::Other };
-    let kind = seen.file_type();
-    if kind.is_file() || kind.is_block_device() {
-        FileClass::Regular
-    } else if kind.is_socket() {
-        FileClass::Stream
-    } else {
-        FileClass::Other
     }
 }
 

@@ -17,6 +17,7 @@
 mod anchor;
 mod births;
 mod confined;
+mod descriptors;
 mod doze;
 mod end;
 mod events;
@@ -77,6 +78,8 @@ pub struct Deputy {
     confinement: Option<Confinement>,
     /// The family comes home: nothing is executed any more.
     recalled: bool,
+    /// The guest asks for a return when it is told that only the program itself can make a call.
+    guest_comes_home: bool,
     /// Signals that came since then.
     held: HashMap<u32, Vec<Vec<u8>>>,
     shared: SharedMemory,
@@ -98,6 +101,7 @@ impl Deputy {
             lasting_calls: 0,
             confinement: None,
             recalled: false,
+            guest_comes_home: false,
             held: HashMap::new(),
         }
     }
@@ -201,6 +205,11 @@ impl Deputy {
     #[must_use]
     pub fn knows(&self, tid: u32) -> bool {
         self.threads.contains_key(&tid)
+    }
+
+    /// Whether the guest whose calls come from now on knows [`ToBody::ComeHome`](crate::protocol::ToBody::ComeHome).
+    pub fn guest_comes_home(&mut self, it_does: bool) {
+        self.guest_comes_home = it_does && !self.is_confined();
     }
 
     /// A message of a body thread.

@@ -6,7 +6,7 @@ use migration::process::tracee::Stopped;
 use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume};
 
 use super::Deputy;
-use super::execute::file_class;
+use super::descriptors::file_class;
 use super::restart::interrupted_before;
 use super::state::{Effect, Shadow, Thread};
 use super::work::Call;

@@ -2,20 +2,19 @@
 
 use bytes::Bytes;
 use migration::process::tracee::{Running, Stopped, TraceError};
-use migration::procfs;
 use migration::sys::ptrace::{NO_CALL, RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume};
 use migration::sys::seccomp::{Answer, Notification};
-use migration::travel::image::{Rest, SignalAction};
+use migration::travel::image::Rest;
 
 use super::answers::is_interrupted;
 use super::arguments::{mask_argument, with_rest};
 use super::homeward::need;
 use super::memory::View;
 use super::state::{BodyProcess, Kind, Standing, Trapped, Waiting};
-use super::{Guest, low_i32, running, waits};
+use super::{Guest, running, waits};
 use crate::protocol::{FromBody, Issue};
 use crate::syscall::classify::classify;
-use crate::syscall::marshal::{GatherError, Memory, Plan, Request, Split, SplitKind, gather, gather_piece};
+use crate::syscall::marshal::{GatherError, Plan, Request, Split, SplitKind, gather, gather_piece};
 use crate::syscall::vocabulary::{Class, Special};
 use crate::syscall::{name, rest};
 
@@ -108,12 +107,18 @@ impl Guest {
             {
                 self.call_at_home(tid, task, call, need)
             }
+            Ok(Plan { is_exact: false, .. })
+                if call.moved == 0 && !call.is_again && self.can_come_home(tid) =>
+            {
+                let what = name(call.nr);
+                self.call_at_home(tid, task, call, (what, libc::EFAULT))
+            }
             Ok(Plan { split: Some(Split { kind: SplitKind::Write, from: 0, piece, total }), .. })
                 if piece < total && self.terms.takes_back && !call.may_be_split =>
             {
                 self.look_at_file(tid, task, call)
             }
-            Ok(Plan { request, image, scatter, split }) => {
+            Ok(Plan { request, image, scatter, split, .. }) => {
                 let kind = if matches!(classify(call.nr, &call.args), Class::Special(Special::Mirror)) {
                     Kind::Mirrored
                 } else {
@@ -146,15 +151,6 @@ impl Guest {
         let pid = self.threads.get(&tid).map_or(0, |thread| thread.pid);
         self.missing(pid, page);
         Standing::Waiting(task, Waiting { kind: Kind::Gathering(page), ..call })
-    }
-
-    /// Whether a signal that this mask lets through waits for the thread here.
-    fn has_pending(&self, tid: u32, mask: u64) -> bool {
-        let Some(thread) = self.threads.get(&tid) else { return false };
-        let Some(process) = self.processes.get(&thread.pid) else { return false };
-        let task = format!("{}/task/{}", process.outer, thread.outer);
-        let waits = |key| procfs::signal_set(&task, key).unwrap_or(0);
-        (waits("SigPnd") | waits("ShdPnd")) & !mask != 0
     }
 
     fn refuse(&mut self, tid: u32, task: Running, notification: u64, error: GatherError) -> Standing {
@@ -199,52 +195,6 @@ impl Guest {
             }
             _ => Ok(()),
         }
-    }
-
-    fn mirror_action(&mut self, tid: u32, args: &[u64; 6]) {
-        let Some(process) = self.process_of(tid) else { return };
-        let mut raw = [0; 32];
-        if args[1] != 0 && View::of(process).read(args[1], &mut raw).is_ok() {
-            let action = SignalAction::from_bytes(&raw);
-            self.send(tid, FromBody::Action(low_i32(args[0]), action), Bytes::new());
-        }
-    }
-
-    /// A mask that only grows is mirrored on the way; one that lets signals in waits until home has said which.
-    fn change_mask(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
-        let id = call.notification;
-        let [how, set, _, size, ..] = call.args;
-        let Some(process) = self.process_of(tid) else { return Standing::Lost };
-        let mut raw = [0; 8];
-        let is_valid =
-            (libc::SIG_BLOCK..=libc::SIG_SETMASK).contains(&low_i32(how)) && size == raw.len() as u64;
-        if set == 0 || !is_valid || View::of(process).read(set, &mut raw).is_err() {
-            return self.answer(tid, task, id, Answer::Continue);
-        }
-        let outer = process.outer;
-        let now = self.threads.get(&tid).map_or(0, |thread| thread.outer);
-        let now = procfs::signal_set(&format!("{outer}/task/{now}"), "SigBlk").unwrap_or(0);
-        let given = u64::from_le_bytes(raw);
-        let wanted = match low_i32(how) {
-            libc::SIG_BLOCK => now | given,
-            libc::SIG_UNBLOCK => now & !given,
-            _ => given,
-        };
-        let told = self.threads.get(&tid).and_then(|thread| thread.told_mask).unwrap_or(now);
-        if wanted == now && wanted == told {
-            return self.answer(tid, task, id, Answer::Continue);
-        }
-        self.tell_mask(tid, wanted);
-        if (now | told) & !wanted == 0 {
-            return self.answer(tid, task, id, Answer::Continue);
-        }
-        self.sync(tid, task, call)
-    }
-
-    pub(super) fn sync(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
-        let request = Request::plain(libc::SYS_getppid, [0; 6]);
-        self.ask(tid, request, Bytes::new(), Issue::First);
-        Standing::Waiting(task, Waiting { kind: Kind::Synced, ..call })
     }
 
     /// `execve` happens in the deputy.

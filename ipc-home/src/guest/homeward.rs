@@ -64,7 +64,8 @@ impl Guest {
         let Some(thread) = self.threads.get_mut(&tid).filter(|thread| thread.seq == seq) else { return };
         let next = match std::mem::replace(&mut thread.standing, Standing::Lost) {
             Standing::Waiting(task, call) => {
-                self.call_at_home(tid, task, call, ("a call on shared memory as a file", libc::EIO))
+                let what = crate::syscall::name(call.nr);
+                self.call_at_home(tid, task, call, (what, libc::EIO))
             }
             Standing::Trapped(task, Trapped::Map { addr, length, at_exit }) => self.map_itself(
                 tid,
@@ -109,11 +110,14 @@ impl Guest {
         Standing::Waiting(task, Waiting { kind: Kind::Looked, ..call })
     }
 
+    /// The parent of a child of `vfork` stands still until that has a program of its own, and could not come.
+    pub(super) fn can_come_home(&self, tid: u32) -> bool {
+        self.terms.takes_back && self.process_of(tid).is_some_and(|process| !process.borrows_memory)
+    }
+
     /// Asks for it once; false if this thread has to do without.
     pub(super) fn comes_home(&mut self, tid: u32, what: &'static str) -> bool {
-        // The parent of such a child stands still until that has a program of its own, and could not come.
-        let is_borrower = self.process_of(tid).is_none_or(|process| process.borrows_memory);
-        if is_borrower || !self.terms.takes_back {
+        if !self.can_come_home(tid) {
             *self.refused.entry(what).or_default() += 1;
             return false;
         }

@@ -26,6 +26,7 @@ mod homeward;
 mod leave;
 mod limits;
 mod mapping;
+mod masks;
 mod memory;
 mod signals;
 mod state;

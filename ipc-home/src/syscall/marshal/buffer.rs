@@ -78,8 +78,7 @@ impl<M: Memory> Gather<'_, M> {
             }
             Len::Deref(_) => return Err(GatherError::NotForwarded),
         };
-        // The kernel's own limits on counts are lower than this, and EINVAL is what it says beyond them.
-        if bytes > u64::from(PAYLOAD_BYTES) { Err(GatherError::Invalid) } else { Ok((0, to_usize(bytes)?)) }
+        if bytes > u64::from(PAYLOAD_BYTES) { Err(GatherError::TooMany) } else { Ok((0, to_usize(bytes)?)) }
     }
 
     /// Bytes that the kernel writes.

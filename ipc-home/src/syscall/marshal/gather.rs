@@ -1,7 +1,7 @@
 //! The guest side before the call: one pass over the arguments, each handled as its kind says.
 
 use super::layout::{Layout, Spot};
-use super::memory::{Fault, Memory};
+use super::memory::{Fault, Memory, Watched};
 use super::message;
 use super::request::{Place, Request, When};
 use super::scatter::Scatter;
@@ -20,6 +20,9 @@ pub struct Plan {
     pub scatter: Scatter,
     /// Set if this is one piece of a larger call.
     pub split: Option<Split>,
+    /// It ends as the program's own call would. Otherwise it is the nearest that can be had away from home: something does not fit
+    /// the slot, or a buffer can be used in part, and only the kernel knows how far it gets there.
+    pub is_exact: bool,
 }
 
 /// Why a call, or one of its arguments, is not sent.
@@ -43,6 +46,9 @@ pub enum GatherError {
     /// The call's inputs do not fit the slot.
     #[error("the inputs of the call are longer than a slot")]
     TooLarge,
+    /// An array has more items than a slot takes; with its usual limits the kernel refuses so many, too.
+    #[error("an array is longer than a slot")]
+    TooMany,
     /// A count or length that the kernel refuses, too.
     #[error("a count or length of the call is out of range")]
     Invalid,
@@ -57,6 +63,7 @@ impl GatherError {
             GatherError::NotForwarded
             | GatherError::MessageTooLong
             | GatherError::ControlTooLong
+            | GatherError::TooMany
             | GatherError::TooLarge => true,
             GatherError::Refused(_) | GatherError::Fault(_) | GatherError::Invalid => false,
         }
@@ -72,7 +79,7 @@ impl GatherError {
             GatherError::MessageTooLong => libc::EMSGSIZE,
             GatherError::ControlTooLong => libc::ENOBUFS,
             GatherError::TooLarge => libc::E2BIG,
-            GatherError::Invalid => libc::EINVAL,
+            GatherError::TooMany | GatherError::Invalid => libc::EINVAL,
         }
     }
 }
@@ -97,16 +104,20 @@ pub fn gather_piece(nr: u32, args: &[u64; 6], from: u64, memory: &impl Memory) -
         _ => {}
     }
     let kinds = arguments(nr, args).ok_or(GatherError::NotForwarded)?;
-    let mut gather = Gather::new(nr, args, from, memory);
+    let memory = Watched::new(memory);
+    let mut gather = Gather::new(nr, args, from, &memory);
+    let mut fits = true;
     for (i, kind) in kinds.into_iter().enumerate() {
         let before = (gather.layout.mark(), gather.args, gather.handled, gather.split);
         if let Err(error) = gather.argument(i, kind) {
+            fits &= !error.is_ours();
             gather.layout.go_back(before.0);
             (gather.args, gather.handled, gather.split) = (before.1, before.2, before.3);
             gather.spoil(i, classify(nr, args), error)?;
         }
     }
-    gather.layout.finish(gather.nr, gather.args, gather.split)
+    let plan = gather.layout.finish(gather.nr, gather.args, gather.split)?;
+    Ok(Plan { is_exact: fits && !memory.has_met_an_edge(), ..plan })
 }
 
 pub(super) struct Gather<'m, M> {

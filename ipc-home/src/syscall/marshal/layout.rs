@@ -126,7 +126,13 @@ impl Layout {
         let slot_bytes = behind + self.behind_bytes;
         let anchor = self.anchor.map(|(spot, anchor)| Anchor { offset: resolve(spot), ..anchor });
         let request = Request { nr, args, fixups, slot_bytes, outputs, anchor };
-        Ok(Plan { request, image: self.image, scatter: Scatter::new(self.sinks, self.fault), split })
+        Ok(Plan {
+            request,
+            image: self.image,
+            scatter: Scatter::new(self.sinks, self.fault),
+            split,
+            is_exact: true,
+        })
     }
 
     /// Where outputs begin: a buffer lies in its page as the program's own does, since direct reads go by that.

@@ -1,5 +1,7 @@
 //! The body's memory, as gathering and scattering see it.
 
+use std::cell::Cell;
+
 /// The memory of a stopped or waiting body thread.
 pub trait Memory {
     /// Fills `buf` from `addr` on.
@@ -32,6 +34,50 @@ pub trait Memory {
 pub struct Fault {
     /// Start of the access that failed.
     pub addr: u64,
+}
+
+/// Memory that notes whether an access began where the program can read, and could not be made to its end.
+pub(super) struct Watched<'m, M> {
+    memory: &'m M,
+    has_met_an_edge: Cell<bool>,
+}
+
+impl<'m, M: Memory> Watched<'m, M> {
+    pub(super) fn new(memory: &'m M) -> Self {
+        Watched { memory, has_met_an_edge: Cell::new(false) }
+    }
+
+    pub(super) fn has_met_an_edge(&self) -> bool {
+        self.has_met_an_edge.get()
+    }
+
+    fn fell_short(&self, addr: u64) {
+        if self.memory.read(addr, &mut [0]).is_ok() {
+            self.has_met_an_edge.set(true);
+        }
+    }
+}
+
+impl<M: Memory> Memory for Watched<'_, M> {
+    fn read(&self, addr: u64, buf: &mut [u8]) -> Result<(), Fault> {
+        self.memory.read(addr, buf).inspect_err(|_| self.fell_short(addr))
+    }
+
+    fn write(&self, addr: u64, data: &[u8]) -> Result<(), Fault> {
+        self.memory.write(addr, data)
+    }
+
+    fn room(&self, addr: u64, len: u64) -> Result<u64, Fault> {
+        let room = self.memory.room(addr, len)?;
+        if room < len {
+            self.fell_short(addr);
+        }
+        Ok(room)
+    }
+
+    fn waits(&self) -> bool {
+        self.memory.waits()
+    }
 }
 
 pub(super) fn read_bytes(memory: &impl Memory, addr: u64, len: usize) -> Result<Vec<u8>, Fault> {

@@ -52,12 +52,6 @@ pub enum Next {
 }
 
 impl Split {
-    /// The (positive) errno of a call that must not be made in pieces: a message would become several.
-    #[must_use]
-    pub fn refusal(&self, file: FileKind) -> Option<i32> {
-        (self.kind == SplitKind::Send && file != FileKind::Stream).then_some(libc::EMSGSIZE)
-    }
-
     /// What follows when this piece ended with a raw result.
     ///
     /// Reading goes on only where the next piece cannot block, for the kernel would have returned what there was.

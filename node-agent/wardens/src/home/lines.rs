@@ -97,6 +97,9 @@ impl HomeWarden {
             (Verdict::Execute, Some(deputy)) if deputy.knows(tid) => {
                 // What the deputy has to keep of it counts until it is done with that.
                 let (message, tail, load) = frame;
+                deputy.guest_comes_home(
+                    self.guests.get_mut(guest).is_some_and(|guest| guest.terms.supplements),
+                );
                 deputy.message(tid, message, load.within(tail));
             }
             // The last words of a thread that is gone.
@@ -146,7 +149,10 @@ impl HomeWarden {
     fn tell_thread(&mut self, tid: u32, message: ToBody, tail: Bytes) {
         let listener = self.guests.at(self.residence().listener());
         match listener.and_then(|guest| guest.lines.get(&tid)) {
-            Some(outbox) => outbox.send(message, tail),
+            Some(outbox) if listener.is_some_and(|guest| guest.terms.supplements) => {
+                outbox.send(message, tail)
+            }
+            Some(outbox) => outbox.send(message.for_earlier_version(), tail),
             // The next guest asks again, and is answered from the last reply and told the signals.
             None if matches!(
                 message,

@@ -68,8 +68,7 @@ fn a_large_message_is_split_on_streams_only() {
     let body = Body::new();
     let args = [3, BODY_BASE, MANY as u64, 0, 0, 0];
     let split = gather(44, &args, &body).unwrap().split.unwrap();
-    assert_eq!(split.refusal(FileKind::Stream), None);
-    assert_eq!(split.refusal(FileKind::Other), Some(libc::EMSGSIZE));
+    assert_eq!(split.kind, crate::syscall::marshal::SplitKind::Send);
     assert_eq!(in_pieces(libc::SYS_sendto, args, &body, FileKind::Stream, u64::MAX).0, MANY as i64);
     let wait_all = [3, BODY_BASE, MANY as u64, 0x100, 0, 0];
     assert_eq!(in_pieces(libc::SYS_recvfrom, wait_all, &body, FileKind::Stream, u64::MAX).0, MANY as i64);

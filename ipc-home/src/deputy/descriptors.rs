@@ -1,0 +1,41 @@
+//! What the descriptors of a deputy are, as far as it matters to calls that are larger than a slot.
+
+use std::fs;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+
+use rustix::fs::{getxattr, major, minor};
+
+use crate::protocol::FileClass;
+use crate::syscall::marshal::{PAYLOAD_BYTES, Request};
+use crate::syscall::row;
+use crate::syscall::vocabulary::Arg;
+
+/// What a descriptor of the deputy is.
+pub(super) fn file_class(pid: u32, fd: u64) -> FileClass {
+    let Ok(seen) = fs::metadata(format!("/proc/{pid}/fd/{fd}")) else { return FileClass::Other };
+    let kind = seen.file_type();
+    let is_endless = kind.is_char_device() && ENDLESS.contains(&(major(seen.rdev()), minor(seen.rdev())));
+    if is_endless || kind.is_file() || kind.is_block_device() {
+        FileClass::Regular
+    } else if kind.is_socket() {
+        FileClass::Stream
+    } else {
+        FileClass::Other
+    }
+}
+
+/// Whether a call fills its slot, on a socket whose messages can be longer than that. Only Unix sockets have such.
+pub(super) fn may_cut_a_message(pid: u32, request: &Request) -> bool {
+    let is_on_descriptor = || row(request.nr).is_some_and(|row| row.args.first() == Some(&Arg::Fd));
+    let has_messages = || {
+        let mut protocol = [0; 16];
+        let length =
+            getxattr(format!("/proc/{pid}/fd/{}", request.args[0]), "system.sockprotoname", &mut protocol);
+        // That of streams is called UNIX-STREAM.
+        length.is_ok_and(|length| protocol[..length] == *b"UNIX\0")
+    };
+    request.slot_bytes >= PAYLOAD_BYTES && is_on_descriptor() && has_messages()
+}
+
+/// Devices that fill any buffer without waiting: zero, full, random and urandom.
+const ENDLESS: [(u32, u32); 4] = [(1, 5), (1, 7), (1, 8), (1, 9)];
