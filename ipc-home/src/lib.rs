@@ -4,6 +4,7 @@
 pub mod confinement;
 pub mod deputy;
 pub mod guest;
+pub mod proc_files;
 pub mod protocol;
 pub mod replies;
 pub mod residence;

@@ -19,6 +19,7 @@ use migration::travel::pages::{PAGE, PAGE_BYTES};
 use serde::{Deserialize, Serialize};
 use transport::Epoch;
 
+use crate::proc_files::counters::Counters;
 use crate::syscall::marshal::Request;
 
 /// From a body thread to its shadow thread.
@@ -83,6 +84,9 @@ pub enum FromBody {
         /// The thread's number for it.
         seq: u64,
     },
+    /// The next call may open a list of the mappings of this process; the body's is the frame's tail. For homes whose facts name
+    /// supplements.
+    Mappings(u32),
 }
 
 impl FromBody {
@@ -96,6 +100,7 @@ impl FromBody {
             | FromBody::Exec { seq, .. } => Some(*seq),
             FromBody::Attach { .. }
             | FromBody::Heard(_)
+            | FromBody::Mappings(_)
             | FromBody::Mask(_)
             | FromBody::Action(..)
             | FromBody::ThreadExit(_)
@@ -155,12 +160,15 @@ impl ToBody {
             ToBody::ComeHome { seq } => {
                 ToBody::Return { seq, result: RESTART_ALWAYS, file: FileClass::Other }
             }
+            ToBody::Return { seq, result, file: FileClass::Counters(..) } => {
+                ToBody::Return { seq, result, file: FileClass::Other }
+            }
             message => message,
         }
     }
 }
 
-/// What a descriptor is, as far as a call in pieces cares.
+/// What a descriptor is, as far as the guest cares.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileClass {
     /// A regular file, a block device, or a device that never lets its reader wait.
@@ -170,6 +178,8 @@ pub enum FileClass {
     /// Anything else.
     #[default]
     Other,
+    /// A file that counts for this process of the family. For guests whose facts name supplements.
+    Counters(u32, Counters),
 }
 
 /// What home has mapped, if it is memory that the family's processes can share: the tail of the answer.

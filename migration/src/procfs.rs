@@ -182,7 +182,9 @@ pub fn text(path: impl AsRef<Path>) -> io::Result<String> {
         .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
 }
 
-fn map_line(line: &str) -> Option<MapLine> {
+/// Parses one line of `maps`; `None` for the lines between those of `smaps`.
+#[must_use]
+pub fn map_line(line: &str) -> Option<MapLine> {
     let mut words = line.splitn(6, ' ');
     let (start, end) = words.next()?.split_once('-')?;
     let letters = words.next()?.as_bytes();

@@ -195,8 +195,11 @@ impl Deputy {
             }
             Ok(_) if mapped == Mapped::AtHome => self.come_home(thread, tid, call.seq),
             Ok(outputs) => {
-                let file =
-                    if result >= LARGE { file_class(thread.pid, call.first) } else { FileClass::Other };
+                let file = if result >= LARGE {
+                    file_class(thread.pid, call.first)
+                } else {
+                    self.counters_read(thread.pid, &call, &outputs).unwrap_or_default()
+                };
                 self.answer(thread, tid, call.seq, result, file, outputs.into());
             }
             // The process died; its end will be reported.

@@ -27,6 +27,7 @@ mod freeing;
 mod guard;
 mod halt;
 mod mapped;
+mod proc_files;
 mod release;
 mod restart;
 mod rights;
@@ -230,6 +231,10 @@ impl Deputy {
         }
         match message {
             FromBody::Attach { .. } => return,
+            FromBody::Mappings(pid) => {
+                thread.mappings = Some((pid, tail));
+                return;
+            }
             FromBody::Heard(number) => {
                 thread.unheard.retain(|(sent, _)| *sent > number);
                 return;

@@ -71,6 +71,8 @@ pub(super) struct Thread {
     /// Registers that no call changes, such as the segments; read before the first one.
     base: Option<Registers>,
     pub(super) queue: VecDeque<Work>,
+    /// The mappings of a body, with its pid, for the next call that ends.
+    pub(super) mappings: Option<(u32, Bytes)>,
     /// For a body thread that asks again.
     pub(super) replies: Replies<(ToBody, Bytes)>,
     /// It has made no call since the freeze: the restart block of the call that it was in is still there.
@@ -134,6 +136,7 @@ impl Thread {
             state,
             base: None,
             queue: VecDeque::new(),
+            mappings: None,
             replies: Replies::default(),
             keeps_block: false,
             signals: 0,

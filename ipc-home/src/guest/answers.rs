@@ -18,7 +18,7 @@ use super::memory::View;
 use super::state::{Again, InFlight, Kind, Standing, Trapped, Waiting};
 use super::{Guest, low_u32, running, waits};
 use crate::protocol::{FileClass, SharedPart};
-use crate::syscall::marshal::{BadReply, FileKind, Next};
+use crate::syscall::marshal::{FileKind, Next, Scatter};
 use crate::syscall::rest;
 
 impl Guest {
@@ -73,11 +73,10 @@ impl Guest {
             Kind::Looked => self.forward(tid, task, Waiting { may_be_split: true, ..call }),
             Kind::Synced => self.answer(tid, task, id, Answer::Continue),
             Kind::Forwarded { scatter, split } => {
-                let Some(process) = self.process_of(tid) else { return Standing::Lost };
-                let applied = scatter.apply(result, tail, &View::of(process));
-                let result = match applied {
-                    Ok(result) => result,
-                    Err(error) => self.bad_reply(tid, error),
+                let Some(result) =
+                    self.put_in_place(tid, scatter, (call.nr, &call.args), (result, file, tail))
+                else {
+                    return Standing::Lost;
                 };
                 match split.map_or(Next::Done(result), |split| split.next(result, kind_of(file))) {
                     Next::Piece(moved) => {
@@ -100,9 +99,20 @@ impl Guest {
         self.account(tid, nr, args, result);
     }
 
-    fn bad_reply(&self, tid: u32, error: BadReply) -> i64 {
-        tracing::error!(tid, %error, "home's reply does not fit the call");
-        -i64::from(libc::EIO)
+    /// Writes the outputs of a call into the body, and returns the result for the program; `None` if the body is gone.
+    fn put_in_place(
+        &self,
+        tid: u32,
+        scatter: &Scatter,
+        (nr, args): (u32, &[u64; 6]),
+        (result, file, tail): (i64, FileClass, &Bytes),
+    ) -> Option<i64> {
+        let corrected = self.with_counters(nr, args, file, tail);
+        let (result, tail) = corrected.as_ref().map_or((result, tail), |(result, tail)| (*result, tail));
+        Some(scatter.apply(result, tail, &View::of(self.process_of(tid)?)).unwrap_or_else(|error| {
+            tracing::error!(tid, %error, "home's reply does not fit the call");
+            -i64::from(libc::EIO)
+        }))
     }
 
     /// The answer to a thread that is frozen meanwhile: its registers say how the call ended, and that it ended with
@@ -118,10 +128,9 @@ impl Guest {
         let Some(InFlight { scatter, split }) = thread.in_flight.take() else { return Standing::Still(task) };
         thread.again = None;
         let Ok(before) = task.registers() else { return Standing::Lost };
-        let Some(process) = self.process_of(tid) else { return Standing::Lost };
-        let result = match scatter.apply(result, tail, &View::of(process)) {
-            Ok(result) => result,
-            Err(error) => self.bad_reply(tid, error),
+        let (nr, args) = (low_u32(before.orig_rax), before.arguments());
+        let Some(result) = self.put_in_place(tid, &scatter, (nr, &args), (result, file, tail)) else {
+            return Standing::Lost;
         };
         let (result, moved) =
             match split.map_or(Next::Done(result), |split| split.next(result, kind_of(file))) {
@@ -130,7 +139,7 @@ impl Guest {
                 Next::Piece(moved) if ends => (moved.cast_signed(), 0),
                 Next::Piece(moved) => (RESTART_ALWAYS, moved),
             };
-        self.has_ended(tid, low_u32(before.orig_rax), &before.arguments(), result);
+        self.has_ended(tid, nr, &args, result);
         // Only at home there is a restart block to go on with.
         let going_home = self.going_home;
         let result = if result == RESTART_BLOCK && !going_home { RESTART_WITHOUT_HANDLER } else { result };
@@ -223,7 +232,7 @@ fn kind_of(file: FileClass) -> FileKind {
     match file {
         FileClass::Regular => FileKind::Regular,
         FileClass::Stream => FileKind::Stream,
-        FileClass::Other => FileKind::Other,
+        FileClass::Other | FileClass::Counters(..) => FileKind::Other,
     }
 }
 

@@ -119,6 +119,9 @@ impl Guest {
                 self.look_at_file(tid, task, call)
             }
             Ok(Plan { request, image, scatter, split, .. }) => {
+                if let Some(what) = self.prepare_proc_file(tid, call.nr, &image) {
+                    return self.call_at_home(tid, task, call, (what, libc::ENOENT));
+                }
                 let kind = if matches!(classify(call.nr, &call.args), Class::Special(Special::Mirror)) {
                     Kind::Mirrored
                 } else {

@@ -28,6 +28,7 @@ mod limits;
 mod mapping;
 mod masks;
 mod memory;
+mod proc_files;
 mod signals;
 mod state;
 mod stepping;

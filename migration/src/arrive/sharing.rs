@@ -181,7 +181,7 @@ pub(crate) const WRITABLE: RawFd = 1;
 pub(crate) const READABLE: RawFd = 2;
 
 /// How `/proc/PID/maps` calls a mapping of it.
-pub(crate) const MAPPED_NAME: &str = "/memfd:homing-shared (deleted)";
+pub const MAPPED_NAME: &str = "/memfd:homing-shared (deleted)";
 const NAME: &str = "homing-shared";
 
 /// 1 TiB: what lies behind the end of one is still its own.

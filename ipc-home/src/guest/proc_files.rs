@@ -1,0 +1,69 @@
+//! The body's part of [`crate::proc_files`].
+
+use std::ffi::CStr;
+
+use bytes::Bytes;
+use migration::procfs;
+
+use super::Guest;
+use crate::proc_files::{self, mappings};
+use crate::protocol::{FileClass, FromBody};
+use crate::syscall::marshal::SLOT_BYTES;
+
+impl Guest {
+    /// Before a call goes home that may open a file about the memory of a body: tells home what the file must show, or returns
+    /// the name of one that only the program itself can open.
+    pub(super) fn prepare_proc_file(&mut self, tid: u32, nr: u32, image: &[u8]) -> Option<&'static str> {
+        let opens = matches!(nr.into(), libc::SYS_open | libc::SYS_openat | libc::SYS_openat2);
+        if !opens || !self.terms.supplements || !self.can_come_home(tid) {
+            return None;
+        }
+        let (path, own) =
+            (CStr::from_bytes_until_nul(image).ok()?.to_str().ok()?, self.threads.get(&tid)?.pid);
+        // A mere name may lie in a directory that is open. Home sees what it is.
+        let (pid, name) = proc_files::parse(path, own).unwrap_or((own, path));
+        let process = self.processes.get(&pid)?;
+        if !mappings::NAMES.contains(&name) {
+            return (path != name && BY_PAGE.contains(&name)).then_some("what /proc tells of its pages");
+        }
+        let is_short = name == "maps";
+        let source =
+            procfs::text(format!("/proc/{}/{}", process.outer, if is_short { "smaps" } else { name }))
+                .ok()?;
+        let hidden: Vec<_> =
+            process.special.iter().map(|vma| vma.start..vma.end).chain([self.foothold.range()]).collect();
+        let text =
+            if name == "smaps_rollup" { source } else { mappings::of_body(&source, &hidden, !is_short) };
+        if text.len() > LIST_BYTES_MAX {
+            return Some("a long list of its mappings");
+        }
+        self.send(tid, FromBody::Mappings(pid), text.into());
+        None
+    }
+
+    /// Result and outputs of a read of counters, with those of the body; `None` for any other call.
+    pub(super) fn with_counters(
+        &self,
+        nr: u32,
+        args: &[u64; 6],
+        file: FileClass,
+        outputs: &[u8],
+    ) -> Option<(i64, Bytes)> {
+        let FileClass::Counters(pid, counters) = file else { return None };
+        let process = self.processes.get(&pid)?;
+        let of_deputy = str::from_utf8(outputs.get(size_of::<u32>()..)?).ok()?;
+        let of_body = procfs::text(format!("/proc/{}/{}", process.outer, counters.name())).ok()?;
+        let mut text = counters.merged(of_deputy, &of_body, process.ticks_away())?;
+        if i64::from(nr) == libc::SYS_pread64 && text.len() < of_deputy.len() {
+            // Whoever reads on behind it must find the end of home's file there.
+            text.insert_str(text.rfind('\n')?, &" ".repeat(of_deputy.len() - text.len()));
+        }
+        let length = u32::try_from(text.len()).ok().filter(|length| u64::from(*length) <= args[2])?;
+        Some((length.into(), [&length.to_le_bytes(), text.as_bytes()].concat().into()))
+    }
+}
+
+const BY_PAGE: [&str; 3] = ["pagemap", "numa_maps", "clear_refs"];
+
+/// Home keeps no more for one thread: some 10,000 lines of `maps`.
+const LIST_BYTES_MAX: usize = 2 * SLOT_BYTES as usize;

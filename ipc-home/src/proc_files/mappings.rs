@@ -1,0 +1,115 @@
+//! The lists of mappings: the guest knows which there are, home which files they show.
+
+use std::fmt::Write;
+use std::ops::Range;
+
+use migration::arrive::sharing::MAPPED_NAME;
+use migration::procfs::{self, MapLine};
+
+/// The files that list them.
+pub(crate) const NAMES: [&str; 3] = ["maps", "smaps", "smaps_rollup"];
+
+/// What a guest tells, from the `smaps` of a body: without the mappings that are not the program's, and with a mark on those that
+/// home has, too.
+pub(crate) fn of_body(smaps: &str, hidden: &[Range<u64>], with_details: bool) -> String {
+    let mut text = String::new();
+    for (mut map, details) in entries(smaps) {
+        if map.is_special() || hidden.iter().any(|range| range.contains(&map.start)) {
+            continue;
+        }
+        let flags = details.iter().find_map(|line| line.strip_prefix("VmFlags:")).unwrap_or_default();
+        if map.name == MAPPED_NAME || flags.split(' ').any(|flag| flag == "um") {
+            AT_HOME.clone_into(&mut map.name);
+        }
+        print(&mut text, &map, if with_details { &details } else { &[] });
+    }
+    text
+}
+
+/// What the program reads, from that and from the same file of its deputy.
+pub(crate) fn merged(of_body: &str, of_deputy: &str) -> String {
+    let at_home = entries(of_deputy);
+    let mut all: Vec<_> = at_home.iter().filter(|(map, _)| map.is_special()).cloned().collect();
+    for (map, details) in entries(of_body) {
+        if map.name != AT_HOME {
+            all.push((map, details));
+            continue;
+        }
+        // Neighbours are one mapping at a guest: the first of them gets what is counted for all.
+        let mut counted = Some(details);
+        let later = at_home[at_home.partition_point(|(file, _)| file.end <= map.start)..].iter();
+        for (file, own_details) in later.take_while(|(file, _)| file.start < map.end) {
+            let (start, end) = (file.start.max(map.start), file.end.min(map.end));
+            let part = MapLine {
+                start,
+                end,
+                protection: map.protection,
+                offset: file.offset + (start - file.start),
+                ..file.clone()
+            };
+            all.push((part, counted.take().unwrap_or_else(|| own_details.clone())));
+        }
+    }
+    all.sort_by_key(|(map, _)| map.start);
+    let mut text = String::new();
+    all.iter().for_each(|(map, details)| print(&mut text, map, details));
+    text
+}
+
+/// Each mapping with the lines behind it. They ascend and lie apart, whatever a guest tells.
+fn entries(text: &str) -> Vec<(MapLine, Vec<&str>)> {
+    let mut entries: Vec<(MapLine, Vec<&str>)> = Vec::new();
+    for line in text.lines() {
+        match (procfs::map_line(line), entries.last_mut()) {
+            (Some(map), _) if map.end <= map.start => {}
+            // The kernel has joined it with the one before while the file was read.
+            (Some(map), Some((last, _))) if map.start < last.end => last.end = last.end.max(map.end),
+            (Some(map), _) => entries.push((map, Vec::new())),
+            (None, Some((_, details))) => details.push(line),
+            (None, None) => {}
+        }
+    }
+    entries
+}
+
+/// As the kernel does.
+fn print(text: &mut String, map: &MapLine, details: &[&str]) {
+    let MapLine { start, end, offset, device, name, .. } = map;
+    let [read, write, execute] = [(libc::PROT_READ, 'r'), (libc::PROT_WRITE, 'w'), (libc::PROT_EXEC, 'x')]
+        .map(|(bit, letter)| if map.protection & bit.unsigned_abs() == 0 { '-' } else { letter });
+    let (kind, inode) = (if map.shared { 's' } else { 'p' }, map.segment().unwrap_or(map.inode));
+    let head = format!("{start:08x}-{end:08x} {read}{write}{execute}{kind} {offset:08x} {device} {inode} ");
+    // A string takes any text.
+    let _ = if name.is_empty() { writeln!(text, "{head}") } else { writeln!(text, "{head:72} {name}") };
+    text.extend(details.iter().flat_map(|line| [line, "\n"]));
+}
+
+/// In place of a name that only home knows.
+const AT_HOME: &str = "[home]";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_is_printed_as_it_was_read() {
+        let own = procfs::text("/proc/self/maps").unwrap();
+        assert_eq!(merged(&of_body(&own, &[], false), &own), own);
+    }
+
+    #[test]
+    fn home_names_the_files_that_the_body_still_has() {
+        let body = "2000-4000 r-xp 0 00:00 0\nVmFlags: rd um\n8000-9000 rw-p 0 00:00 0\nVmFlags: rd\n";
+        let deputy =
+            "1000-3000 r--p 0 fe:00 5 /a\n3000-4000 r--p 0 fe:00 6 /b\n8000-9000 r--p 0 fe:00 7 /gone\n";
+        let text = merged(&of_body(body, &[], false), deputy);
+        let seen: Vec<_> = entries(&text)
+            .into_iter()
+            .map(|(map, _)| (map.start, map.offset, map.protection, map.name))
+            .collect();
+        assert_eq!(
+            seen,
+            [(0x2000, 0x1000, 5, "/a".into()), (0x3000, 0, 5, "/b".into()), (0x8000, 0, 3, String::new())]
+        );
+    }
+}

@@ -1,0 +1,30 @@
+//! What a program reads about itself under `/proc`. Home has these files and shows the deputy in them, which has the program's
+//! files and rights but neither its memory nor its processor time: that part is put in from the body.
+
+pub mod counters;
+pub(crate) mod mappings;
+
+/// The process and the name of a file `/proc/PID/NAME` or `/proc/PID/task/TID/NAME`, as process `own` names it.
+pub(crate) fn parse(path: &str, own: u32) -> Option<(u32, &str)> {
+    let parts: Vec<&str> = path.strip_prefix("/proc/")?.split('/').filter(|part| !part.is_empty()).collect();
+    match parts[..] {
+        ["self" | "thread-self", name] | ["self", "task", _, name] => Some((own, name)),
+        [pid, name] | [pid, "task", _, name] => Some((pid.parse().ok()?, name)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_path_to_a_file_of_a_process_is_known() {
+        for path in ["/proc/self/maps", "/proc/thread-self/maps", "/proc/7//maps", "/proc/self/task/8/maps"] {
+            assert_eq!(parse(path, 7), Some((7, "maps")), "{path}");
+        }
+        for path in ["/proc/stat", "/proc/net/stat", "/tmp/7/maps", "/proc/7/fd/3"] {
+            assert_eq!(parse(path, 7), None, "{path}");
+        }
+    }
+}
