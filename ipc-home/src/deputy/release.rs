@@ -7,7 +7,7 @@ use crate::syscall::rest::needs_memory;
 use bytes::Bytes;
 use migration::leave::deputize::ShadowThread;
 use migration::process::tracee::{Stopped, TraceError};
-use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
+use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers, SigInfo};
 use migration::sys::signal;
 use migration::sys::wait::Event;
 use migration::travel::image::{FamilyImage, ProcessImage, SignalAction};
@@ -148,12 +148,15 @@ impl Deputy {
     /// Adds the signals that no body has heard of, and those that were held since the recall, to the threads that they
     /// were for.
     pub fn hand_over_signals(&mut self, image: &mut ProcessImage) {
+        let is_alone = image.threads.len() == 1;
         for thread in &mut image.threads {
-            if let Some(shadow) = self.threads.get_mut(&thread.tid) {
-                thread.pending.extend(shadow.unheard.drain(..).map(|(_, info)| info));
-            }
-            if let Some(held) = self.held.remove(&thread.tid) {
-                thread.pending.extend(held);
+            let unheard =
+                self.threads.get_mut(&thread.tid).into_iter().flat_map(|shadow| shadow.unheard.drain(..));
+            for info in unheard.map(|(_, info)| info).chain(self.held.remove(&thread.tid).unwrap_or_default())
+            {
+                // In the queue that a guest would have chosen.
+                let is_for_process = info.first_chunk().is_some_and(|raw| SigInfo(*raw).is_for_process());
+                if is_alone && is_for_process { &mut image.pending } else { &mut thread.pending }.push(info);
             }
         }
     }

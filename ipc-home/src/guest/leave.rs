@@ -179,6 +179,7 @@ impl Guest {
     pub fn complete_image(&mut self, pid: u32, image: &mut ProcessImage) {
         self.captured = true;
         image.pid = pid;
+        self.as_told(&mut image.pending);
         self.complete_account(pid, &mut image.supplement.account);
         image.threads.iter_mut().for_each(|seen| self.complete_thread(seen));
     }
@@ -190,15 +191,19 @@ impl Guest {
         seen.tid = tid;
         seen.calls = thread.seq - u64::from(thread.in_flight.is_some());
         seen.signals = thread.signals;
-        // What is still in its queue travels as home has told it. The move may yet be called off, so both are kept.
-        for queued in &mut seen.pending {
+        self.as_told(&mut seen.pending);
+        if let Some(again) = thread.again {
+            (seen.rest, seen.moved) = (again.rest, again.moved);
+        }
+    }
+
+    /// What is still in a queue travels as home has told it. The move may yet be called off, so both are kept.
+    fn as_told(&self, pending: &mut [Vec<u8>]) {
+        for queued in pending {
             let info = <[u8; 128]>::try_from(queued.as_slice()).ok().map(SigInfo);
             if let Some(told) = info.and_then(|info| original(&self.signals, &info).copied()) {
                 *queued = told.0.to_vec();
             }
-        }
-        if let Some(again) = thread.again {
-            (seen.rest, seen.moved) = (again.rest, again.moved);
         }
     }
 

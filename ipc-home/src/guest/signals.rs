@@ -45,8 +45,11 @@ impl Guest {
         }
         let info = SigInfo(bytes);
         self.cookies = self.cookies.wrapping_add(1);
+        // Home has chosen the thread. Where there is no other, the signal can wait in the queue that it had there.
+        let (pid, outer) = (thread.pid, thread.outer);
+        let only = (!info.is_for_process() || self.thread_count(pid) > 1).then_some(outer);
         // Gone meanwhile: its end will be reported.
-        if signal::queue(process.outer, thread.outer, info.signo(), self.cookies).is_ok() {
+        if signal::queue(process.outer, only, info.signo(), self.cookies).is_ok() {
             self.signals.insert(self.cookies, info);
         }
     }

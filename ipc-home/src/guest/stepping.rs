@@ -137,7 +137,7 @@ impl Guest {
             let process = self.process_of(tid).map_or(outer, |process| process.outer);
             // A thread that is gone needs none.
             let _ = if info.code() == libc::SI_QUEUE {
-                signal::queue(process, outer, info.signo(), info.value())
+                signal::queue(process, Some(outer), info.signo(), info.value())
             } else {
                 signal::tkill(outer, info.signo())
             };

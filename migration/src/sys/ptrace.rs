@@ -89,6 +89,12 @@ impl SigInfo {
         self.word(8)
     }
 
+    /// Whether it was sent to the whole process, as far as its code tells. The kernel delivers those of the thread first.
+    #[must_use]
+    pub fn is_for_process(&self) -> bool {
+        self.code() != libc::SI_TKILL
+    }
+
     /// Whether an instruction has raised it, which raises it again when it is executed again.
     #[must_use]
     pub fn is_fault(&self) -> bool {

@@ -74,14 +74,14 @@ pub fn tgkill(pid: u32, tid: u32, signal: i32) -> Result<(), Errno> {
     check(unsafe { libc::syscall(libc::SYS_tgkill, pid.cast_signed(), tid.cast_signed(), signal) }).map(drop)
 }
 
-/// Queues a signal to one thread with `si_code` SI_QUEUE and an integer value.
+/// Queues a signal to a process, or to one of its threads, with `si_code` SI_QUEUE and an integer value.
 ///
 /// Other codes are refused by the kernel even for root (EPERM, measured): the true siginfo is put in place at the
 /// delivery stop by [`super::ptrace::set_signal_info`].
 ///
 /// # Errors
 /// The kernel's.
-pub fn queue(pid: u32, tid: u32, signal: i32, value: i32) -> Result<(), Errno> {
+pub fn queue(pid: u32, tid: Option<u32>, signal: i32, value: i32) -> Result<(), Errno> {
     let mut info = SigInfo([0; 128]);
     info.0[0..4].copy_from_slice(&signal.to_ne_bytes());
     info.0[8..12].copy_from_slice(&libc::SI_QUEUE.to_ne_bytes());
@@ -89,13 +89,16 @@ pub fn queue(pid: u32, tid: u32, signal: i32, value: i32) -> Result<(), Errno> {
     info.0[24..28].copy_from_slice(&value.to_ne_bytes());
     // SAFETY: the kernel reads the 128 bytes of the local.
     check(unsafe {
-        libc::syscall(
-            libc::SYS_rt_tgsigqueueinfo,
-            pid.cast_signed(),
-            tid.cast_signed(),
-            signal,
-            info.0.as_ptr(),
-        )
+        match tid {
+            Some(tid) => libc::syscall(
+                libc::SYS_rt_tgsigqueueinfo,
+                pid.cast_signed(),
+                tid.cast_signed(),
+                signal,
+                info.0.as_ptr(),
+            ),
+            None => libc::syscall(libc::SYS_rt_sigqueueinfo, pid.cast_signed(), signal, info.0.as_ptr()),
+        }
     })
     .map(drop)
 }
