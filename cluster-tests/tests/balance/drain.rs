@@ -40,7 +40,9 @@ pub(crate) fn a_family_leaves_without_its_first_process() {
     let lab = three_nodes();
     let home = lab.node(1);
     let program = programs().unwrap().join("memhash").to_string_lossy().into_owned();
-    let command = format!("read word\n{program} 16 600 </dev/null >/tmp/left 2>&1 &\nexit 7");
+    // The program starts when nothing is left of the first process.
+    let later = format!("while [ -e /proc/$$ ]; do :; done; exec {program} 16 600");
+    let command = format!("read word\n({later}) </dev/null >/tmp/left 2>&1 &\nexit 7");
     let mut first = run(home, &["bash", "-c", &command]);
     put(&lab, first.pid(), "n2");
     writeln!(first.stdin().unwrap(), "go").unwrap();

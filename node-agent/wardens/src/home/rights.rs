@@ -18,7 +18,10 @@ impl HomeWarden {
     pub(super) fn check_frozen(&self, frozen: &Frozen) -> Result<(), String> {
         self.check_rights(frozen)?;
         let mut reasons = obstacles::own(frozen.pid).map_err(describe)?;
-        if let Some(bounds) = self.bounds_at_home().map_err(describe)? {
+        // Bounds are looked up by the first process, which a family that is away may have lost. A confined one starts no program.
+        if self.deputy.is_none()
+            && let Some(bounds) = self.bounds_at_home().map_err(describe)?
+        {
             reasons.extend(bounds.ties(frozen.pid).map_err(describe)?);
         }
         reasons.into_iter().next().map_or(Ok(()), Err)
