@@ -21,6 +21,7 @@ use crate::mover::{self, Action, Order, Outcome, Refusal};
 impl Agent {
     /// Begins a move, or says why not.
     pub(in crate::agent) fn begin_move(&mut self, caller: Caller, request: &MoveRequest, reply: Reply) {
+        self.hear_of_homecomings();
         match self.check_move(caller, request) {
             Ok(Some((process, order))) => {
                 self.start_move(&process, order, request.wait, Some(reply), None);

@@ -68,6 +68,14 @@ impl Families {
         }
     }
 
+    /// The family that began with this process of this node has come home by itself.
+    pub(in crate::agent) fn came_home(&mut self, first: u32) {
+        let all = self.0.values_mut().map(|family| &mut family.status);
+        for status in all.filter(|status| status.role == WardenRole::Home && status.process.pid == first) {
+            (status.at, status.moving) = (status.home_name.clone(), false);
+        }
+    }
+
     /// The last word of the warden at this socket.
     pub(in crate::agent) fn status(&self, socket: &Path) -> Option<&WardenStatus> {
         self.0.get(socket).map(|family| &family.status)

@@ -45,10 +45,8 @@ impl Agent {
             let about = About::process(&self.node.me.name.clone(), pid);
             self.note(EventLevel::Error, about, format!("{pid}: {reason}"));
         }
-        for Homecoming { pid, command, what } in self.programs.nursery.homecomings() {
-            let about = About::process(&self.node.me.name.clone(), pid);
-            self.note(EventLevel::Info, about, format!("{pid} {command}: {CAME_HOME}{what}"));
-        }
+
+        self.hear_of_homecomings();
         let sockets = self.programs.nursery.sockets();
         self.programs
             .families
@@ -62,6 +60,15 @@ impl Agent {
                 // Without an agent there is nobody to tell.
                 let _ = events.send(Event::WardenAnswered { socket, status }).await;
             });
+        }
+    }
+
+    /// Takes in which programs have come home by themselves, whatever their wardens said last.
+    pub(in crate::agent) fn hear_of_homecomings(&mut self) {
+        for Homecoming { pid, command, what } in self.programs.nursery.homecomings() {
+            self.programs.families.came_home(pid);
+            let about = About::process(&self.node.me.name.clone(), pid);
+            self.note(EventLevel::Info, about, format!("{pid} {command}: {CAME_HOME}{what}"));
         }
     }
 

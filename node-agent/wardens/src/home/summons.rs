@@ -84,9 +84,8 @@ impl HomeWarden {
         let command = procfs::command(self.pid).unwrap_or_default();
         let stay = Stay::after(read(control).map(|(stay, _)| stay), since_1970());
         let text = format!("{} {} {what}", stay.until.as_secs(), stay.lasts.as_secs());
-        let written = write_whole(&control.with_extension(STAY_FILE), &text).and_then(|()| {
-            write_whole(&control.with_extension(CAME_HOME_FILE), &format!("{command}\n{what}"))
-        });
+        let written = write_whole(&control.with_extension(CAME_HOME_FILE), &format!("{command}\n{what}"))
+            .and_then(|()| write_whole(&control.with_extension(STAY_FILE), &text));
         if let Err(error) = written {
             tracing::warn!(%error, "nobody will know why the program came home");
         }
