@@ -98,7 +98,8 @@ impl Sharers {
         if !open.is_empty() {
             self.files.extend(is_file);
         }
-        self.strangers = open.into_iter().filter(|pid| !self.pids.contains(pid)).collect();
+        self.strangers =
+            open.into_iter().filter(|pid| !self.pids.contains(pid) && !is_ending(*pid)).collect();
     }
 
     /// Why the shared memory itself has to stay, if so.
@@ -129,6 +130,14 @@ impl Sharers {
         let sizes = self.sharing.shared.values().filter_map(|memory| fs::metadata(memory).ok());
         sizes.map(|file| file.blocks() * BLOCK_BYTES).sum()
     }
+}
+
+/// Whether a process has ended, or has given up its memory on the way to that.
+#[must_use]
+pub fn is_ending(pid: u32) -> bool {
+    // A process whose first thread has ended shows no memory either.
+    procfs::status_value(&pid.to_string(), "VmSize").is_err()
+        && procfs::threads(pid).map_or(true, |threads| threads.len() <= 1)
 }
 
 /// Whether any process but these has this memory, mapped or open.

@@ -89,8 +89,10 @@ impl Recipient {
                 let Some(process) = self.processes.get_mut(pid) else { continue };
                 // It may end while its memory is looked at; what is left of it is known when the others stand still.
                 let Ok((layout, changes)) = process.look(side) else { continue };
-                self.shared.find((process.outer, side), &layout, false).map_err(|error| error.to_string())?;
-                seen.push((*pid, layout, changes));
+                // What it has unmapped since cannot be opened, and could not be mapped by the receiver.
+                if self.shared.find((process.outer, side), &layout).is_ok() {
+                    seen.push((*pid, layout, changes));
+                }
             }
             let mut found = self.look_at_shared(transfer, false).await?;
             for (pid, layout, changes) in seen {
@@ -127,7 +129,7 @@ impl Recipient {
         self.frames.has_time = false;
         let mut sent = Sent::default();
         for (source, layout) in &sources {
-            let found = self.shared.find((source.outer, &source.side), layout, true);
+            let found = self.shared.find((source.outer, &source.side), layout);
             found.map_err(|error| format!("opening the shared memory of process {}: {error}", source.pid))?;
         }
         for (memory, changes) in self.look_at_shared(transfer, true).await? {

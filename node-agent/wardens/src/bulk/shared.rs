@@ -35,17 +35,12 @@ pub(super) struct Shared {
 }
 
 impl SharedMemory {
-    /// Finds what a process has mapped at home. What it has unmapped since needs no copy, unless it stands still. A guest has
-    /// the only copy also of what nobody has mapped at the moment, so all that it has goes.
+    /// Finds what a process has mapped at home. A guest has the only copy also of what nobody has mapped at the moment,
+    /// so all that it has goes.
     ///
     /// # Errors
     /// When some cannot be opened.
-    pub(super) fn find(
-        &mut self,
-        (outer, side): (u32, &Side),
-        layout: &Layout,
-        still: bool,
-    ) -> io::Result<()> {
+    pub(super) fn find(&mut self, (outer, side): (u32, &Side), layout: &Layout) -> io::Result<()> {
         if let Side::Guest { shared, .. } = side {
             for number in shared.numbers() {
                 if let Some(place) = shared.place(number).filter(|_| !self.knows(number)) {
@@ -59,14 +54,9 @@ impl SharedMemory {
             if self.knows(number) {
                 continue;
             }
-            match shared::open(outer, &(vma.start..vma.end), false) {
-                Ok(file) => {
-                    let bytes = file.metadata()?.len();
-                    self.add(number, file, 0..bytes);
-                }
-                Err(_) if !still => {}
-                Err(error) => return Err(error),
-            }
+            let file = shared::open(outer, &(vma.start..vma.end), false)?;
+            let bytes = file.metadata()?.len();
+            self.add(number, file, 0..bytes);
         }
         Ok(())
     }

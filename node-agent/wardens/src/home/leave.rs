@@ -24,7 +24,6 @@ use super::HomeWarden;
 use super::leavers::{Leaver, Leaving, go_on};
 use super::peer::COPY_LIMIT;
 use super::readers::Leases;
-use super::state::how_it_ended;
 use crate::bulk::{Rest, Source};
 use crate::common::describe;
 
@@ -34,7 +33,11 @@ impl HomeWarden {
         self.sharers = Sharers::of(self.pid).map_err(describe)?;
         let mut taken = Layout::default();
         for pid in &self.sharers.pids {
-            let mut layout = movable_layout(*pid, &Side::Home)?;
+            let layout = movable_layout(*pid, &Side::Home);
+            if layout.is_err() && self.has_dropped_out(*pid) {
+                continue;
+            }
+            let mut layout = layout?;
             taken.vmas.append(&mut layout.vmas);
             taken.special.append(&mut layout.special);
         }
@@ -56,7 +59,7 @@ impl HomeWarden {
         let (mut leavers, mut sources) = (Vec::new(), Vec::new());
         for pid in self.sharers.pids.clone() {
             let tracked = self.track(pid);
-            if tracked.is_err() && pid != self.pid && how_it_ended(pid).is_some() {
+            if tracked.is_err() && self.has_dropped_out(pid) {
                 continue;
             }
             let (tracker, area) = tracked?.map_or((None, None), |(reports, area)| (reports, Some(area)));

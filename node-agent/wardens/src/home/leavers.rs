@@ -1,14 +1,14 @@
 //! The processes that leave home together: stopped one after the other, and let go again.
 
 use migration::leave::freeze::Frozen;
-use migration::leave::watch;
+use migration::leave::{sharers, watch};
 use migration::process::landing::HealingArea;
 use migration::travel::image::ProcessImage;
 use migration::travel::precopy::BYTES_MIN;
 use migration::travel::reports::Reports;
 
 use super::HomeWarden;
-use super::state::{how_it_ended, private_bytes};
+use super::state::private_bytes;
 use crate::common::describe;
 
 /// What there is of the programs that leave home together: all who see each other's memory.
@@ -40,16 +40,22 @@ impl HomeWarden {
                         let (frozen, area) = (Some(frozen), Some(area));
                         leavers.push(Leaver { pid: *pid, frozen, area, image: None });
                     }
-                    Err(_) if *pid != self.pid && how_it_ended(*pid).is_some() => {}
+                    Err(_) if self.has_dropped_out(*pid) => {}
                     Err(reason) => return Err(self.of_sharer(*pid, &reason)),
                 }
             }
             if !self.sharers.have_grown().map_err(describe)? {
                 // The first process of a family comes first.
                 leavers.sort_by_key(|leaver| (leaver.pid != self.pid, leaver.pid));
+                self.sharers.pids = leavers.iter().map(|leaver| leaver.pid).collect();
                 return Ok(());
             }
         }
+    }
+
+    /// Whether a process that was to come along is ending: the others go without it.
+    pub(super) fn has_dropped_out(&self, pid: u32) -> bool {
+        pid != self.pid && sharers::is_ending(pid)
     }
 
     /// Stops a program where it is and finds room for injected code, unless that was found before.

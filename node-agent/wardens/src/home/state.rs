@@ -70,6 +70,9 @@ impl HomeWarden {
         for other in sharers.pids.iter().copied().filter(|other| *other != pid) {
             // One that has ended shares nothing any more.
             let Ok(ties) = self.ties(other, uid) else { continue };
+            if !ties.is_empty() && self.has_dropped_out(other) {
+                continue;
+            }
             reasons.extend(ties.iter().map(|reason| self.of_sharer(other, reason)));
             needs.processes += 1;
             needs.threads +=
