@@ -88,6 +88,11 @@ pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<Tie>)> {
     }
     if let Side::Guest { special, .. } = side {
         layout.special.clone_from(special);
+    } else if layout.vmas.len() > MAPPINGS_MAX {
+        ties.push(Tie {
+            mapping: format!("{} mappings", layout.vmas.len()),
+            reason: "no more than 30,000 can be moved",
+        });
     }
     Ok((layout, ties))
 }
@@ -167,6 +172,9 @@ pub(crate) fn free_range_beside(layout: &Layout, taken: &Range<u64>, bytes: u64)
             && layout.special.iter().all(|vma| is_free(vma.start, vma.end))
     })
 }
+
+/// So many fit one message between nodes, beside the rest of a process.
+const MAPPINGS_MAX: usize = 30_000;
 
 const CANDIDATES: u64 = 256;
 

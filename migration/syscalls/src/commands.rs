@@ -61,6 +61,14 @@ pub fn of(row: &Row) -> Option<&'static Commands> {
     }
 }
 
+/// Whether this is an `ioctl` of whose operand only its number tells. The guess serves programs that may not come home.
+#[must_use]
+pub fn is_guessed(nr: u32, args: &[u64; 6]) -> bool {
+    i64::from(nr) == libc::SYS_ioctl
+        && IOCTL.row(args).is_none()
+        && !ioctl::is_as_encoded(low(args[IOCTL.key]))
+}
+
 static IOCTL: Commands =
     Commands { key: 1, operand: 2, unknown: libc::ENOTTY, table: ioctl::COMMANDS, guess: ioctl::by_encoding };
 static FCNTL: Commands =

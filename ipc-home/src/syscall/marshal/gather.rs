@@ -7,6 +7,7 @@ use super::request::{Place, Request, When};
 use super::scatter::Scatter;
 use super::split::Split;
 use crate::syscall::classify::{arguments, classify, travels};
+use crate::syscall::commands::is_guessed;
 use crate::syscall::vocabulary::{Arg, Class, Len};
 
 /// A gathered call.
@@ -21,7 +22,7 @@ pub struct Plan {
     /// Set if this is one piece of a larger call.
     pub split: Option<Split>,
     /// It ends as the program's own call would. Otherwise it is the nearest that can be had away from home: something does not fit
-    /// the slot, or a buffer can be used in part, and only the kernel knows how far it gets there.
+    /// the slot, an operand is guessed, or a buffer can be used in part, and only the kernel knows how far it gets there.
     pub is_exact: bool,
 }
 
@@ -117,7 +118,7 @@ pub fn gather_piece(nr: u32, args: &[u64; 6], from: u64, memory: &impl Memory) -
         }
     }
     let plan = gather.layout.finish(gather.nr, gather.args, gather.split)?;
-    Ok(Plan { is_exact: fits && !memory.has_met_an_edge(), ..plan })
+    Ok(Plan { is_exact: fits && !memory.has_met_an_edge() && !is_guessed(nr, args), ..plan })
 }
 
 pub(super) struct Gather<'m, M> {

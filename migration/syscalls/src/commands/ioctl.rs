@@ -22,6 +22,16 @@ pub(super) fn by_encoding(code: u32) -> Option<Arg> {
     }
 }
 
+/// Whether the number of a command is known to tell all that it moves. Others may lie, as `TUNSETIFF` does, or hold pointers.
+pub(super) fn is_as_encoded(code: u32) -> bool {
+    let [number, family, ..] = code.to_le_bytes();
+    // Terminals, but not TUN; timestamps of sockets; BLKGETSIZE64; RNDGETENTCNT; FS_IOC_FSGETXATTR and FS_IOC_FSSETXATTR.
+    matches!(
+        (family, number),
+        (b'T', 0x2a..=0x43) | (0x89, 6 | 7) | (0x12, 114) | (b'R', 0) | (b'X', 31 | 32)
+    )
+}
+
 const NONE: u32 = 0;
 const READS_USER: u32 = 1;
 
