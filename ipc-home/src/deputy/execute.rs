@@ -52,7 +52,7 @@ impl Deputy {
                 Ok(thread.park(task))
             }
             Work::Call { seq, request, .. }
-                if self.guest_comes_home && may_cut_a_message(thread.pid, &request) =>
+                if self.is_guest_recent && !self.is_confined() && may_cut_a_message(thread.pid, &request) =>
             {
                 self.come_home(thread, tid, seq);
                 Ok(thread.park(task))

@@ -5,9 +5,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use migration::procfs::{self, MapLine};
+use migration::procfs;
 use migration::travel::pages::Run;
-use migration::travel::shared;
 
 /// Reads pages of the files that a deputy has mapped at these addresses. What lies behind the end of a file is zero.
 ///
@@ -21,9 +20,7 @@ pub fn read(pid: u32, pages: Run) -> io::Result<Vec<u8>> {
     }
     let (start, end) = (pages.start, pages.end());
     let mut data = vec![0; pages.bytes()];
-    // What the family shares is where it is; home has none of it.
-    let is_file = |map: &&MapLine| map.inode != 0 && shared::at_home(map).is_none();
-    for map in procfs::maps(pid)?.iter().filter(is_file) {
+    for map in procfs::maps(pid)?.iter().filter(|map| map.inode != 0) {
         let (from, to) = (map.start.max(start), map.end.min(end));
         if from >= to {
             continue;

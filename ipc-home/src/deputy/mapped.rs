@@ -38,6 +38,10 @@ impl Deputy {
 
     /// What a deputy has mapped at this address for its body.
     pub(super) fn mapped(&mut self, pid: u32, address: i64) -> Mapped {
+        if !self.is_guest_recent {
+            // It maps nothing shared that can be written, and fetches the rest like a file.
+            return Mapped::File;
+        }
         let family: Vec<u32> = self.pids().collect();
         let mapped = self.shared.mapped(&family, pid, address.cast_unsigned());
         mapped.unwrap_or_else(|error| {

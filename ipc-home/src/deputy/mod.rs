@@ -55,6 +55,7 @@ use migration::process::tracee::Waiter;
 use migration::travel::image::ProcessImage;
 
 use crate::confinement::Confinement;
+use crate::guest::Terms;
 use crate::protocol::FromBody;
 use crate::replies::Asked;
 use freeing::Freeing;
@@ -79,8 +80,8 @@ pub struct Deputy {
     confinement: Option<Confinement>,
     /// The family comes home: nothing is executed any more.
     recalled: bool,
-    /// The guest asks for a return when it is told that only the program itself can make a call.
-    guest_comes_home: bool,
+    /// The guest knows shared memory, and asks for a return when it is told that only the program itself can make a call.
+    is_guest_recent: bool,
     /// Signals that came since then.
     held: HashMap<u32, Vec<Vec<u8>>>,
     shared: SharedMemory,
@@ -102,7 +103,7 @@ impl Deputy {
             lasting_calls: 0,
             confinement: None,
             recalled: false,
-            guest_comes_home: false,
+            is_guest_recent: false,
             held: HashMap::new(),
         }
     }
@@ -208,9 +209,9 @@ impl Deputy {
         self.threads.contains_key(&tid)
     }
 
-    /// Whether the guest whose calls come from now on knows [`ToBody::ComeHome`](crate::protocol::ToBody::ComeHome).
-    pub fn guest_comes_home(&mut self, it_does: bool) {
-        self.guest_comes_home = it_does && !self.is_confined();
+    /// The calls that come from now on are from a guest with these terms.
+    pub fn serve(&mut self, terms: Terms) {
+        self.is_guest_recent = terms.supplements;
     }
 
     /// A message of a body thread.

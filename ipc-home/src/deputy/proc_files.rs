@@ -35,9 +35,12 @@ impl Deputy {
         &self,
         thread: &mut Thread,
         task: Stopped,
+        nr: u32,
         result: i64,
     ) -> Result<Stopped, TraceError> {
-        let (Some((pid, told)), Ok(fd)) = (thread.mappings.take(), u64::try_from(result)) else {
+        let (Some((pid, told)), Ok(fd)) =
+            (thread.mappings.take().filter(|_| proc_files::opens(nr)), u64::try_from(result))
+        else {
             return Ok(task);
         };
         let Some(text) = self.list(thread.pid, fd, (pid, &told)) else { return Ok(task) };

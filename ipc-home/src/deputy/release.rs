@@ -148,6 +148,14 @@ impl Deputy {
     /// Adds the signals that no body has heard of, and those that were held since the recall, to the threads that they
     /// were for.
     pub fn hand_over_signals(&mut self, image: &mut ProcessImage) {
+        // By these a guest warden mirrors job control, which is home's kernel's. A body cannot see who has sent them.
+        let is_mirrored = |info: SigInfo| {
+            matches!(
+                (info.signo(), info.code(), info.sender()),
+                (libc::SIGSTOP | libc::SIGCONT, libc::SI_USER, 0)
+            )
+        };
+        image.pending.retain(|info| info.first_chunk().is_some_and(|raw| !is_mirrored(SigInfo(*raw))));
         let is_alone = image.threads.len() == 1;
         for thread in &mut image.threads {
             let unheard =

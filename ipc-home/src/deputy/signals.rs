@@ -143,7 +143,7 @@ impl Deputy {
         } else {
             registers.rax.cast_signed()
         };
-        let Ok(task) = self.show_mappings(thread, task, result) else { return Shadow::Lost };
+        let Ok(task) = self.show_mappings(thread, task, call.nr, result) else { return Shadow::Lost };
         self.finish(thread, task.tid(), call, result);
         thread.park(task)
     }

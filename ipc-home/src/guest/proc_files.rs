@@ -14,8 +14,7 @@ impl Guest {
     /// Before a call goes home that may open a file about the memory of a body: tells home what the file must show, or returns
     /// the name of one that only the program itself can open.
     pub(super) fn prepare_proc_file(&mut self, tid: u32, nr: u32, image: &[u8]) -> Option<&'static str> {
-        let opens = matches!(nr.into(), libc::SYS_open | libc::SYS_openat | libc::SYS_openat2);
-        if !opens || !self.terms.supplements || !self.can_come_home(tid) {
+        if !proc_files::opens(nr) || !self.terms.supplements || !self.can_come_home(tid) {
             return None;
         }
         let (path, own) =

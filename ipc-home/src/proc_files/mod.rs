@@ -4,6 +4,11 @@
 pub mod counters;
 pub(crate) mod mappings;
 
+/// Whether a call opens a file by its path.
+pub(crate) fn opens(nr: u32) -> bool {
+    matches!(nr.into(), libc::SYS_open | libc::SYS_openat | libc::SYS_openat2)
+}
+
 /// The process and the name of a file `/proc/PID/NAME` or `/proc/PID/task/TID/NAME`, as process `own` names it.
 pub(crate) fn parse(path: &str, own: u32) -> Option<(u32, &str)> {
     let parts: Vec<&str> = path.strip_prefix("/proc/")?.split('/').filter(|part| !part.is_empty()).collect();

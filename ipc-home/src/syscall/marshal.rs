@@ -18,6 +18,7 @@ mod contained;
 mod gather;
 mod home;
 mod layout;
+mod length;
 mod memory;
 mod message;
 mod padding;

@@ -83,7 +83,7 @@ pub(crate) fn guard(remote: &mut Remote<'_>, layout: &Layout) -> Result<(), Trac
         let args = [run.start, run.bytes() as u64, GUARD_INSTALL, 0, 0, 0];
         batch.attempt(libc::SYS_madvise, args);
     }
-    batch.run(remote).map(drop)
+    batch.run(remote)
 }
 
 /// `MADV_GUARD_INSTALL` (Linux 6.13), which the libc crate does not have yet.

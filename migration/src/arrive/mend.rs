@@ -56,7 +56,7 @@ fn make_anew(remote: &mut Remote<'_>, pid: u32, vma: &Vma) -> Result<(), BuildEr
     let mut batch = Batch::default();
     batch.must("moving mended memory", libc::SYS_mremap, moving(at, vma.len(), vma.start));
     restore(&mut batch, vma);
-    Ok(batch.run(remote).map(drop)?)
+    Ok(batch.run(remote)?)
 }
 
 /// Below the foothold's candidates and what is staged, where programs map nothing.

@@ -140,7 +140,7 @@ impl SharedMemory {
     pub fn map(&self, remote: &mut Remote<'_>, vma: &Vma) -> Result<(), TraceError> {
         let mut batch = Batch::default();
         self.add_mapping(&mut batch, vma, true);
-        batch.run(remote).map(drop)
+        batch.run(remote)
     }
 
     /// Adds the calls that map a part of it, over whatever is there if that is to be replaced.

@@ -49,22 +49,26 @@ impl Staging {
     /// # Errors
     /// When the deputy dies, or the program itself uses the staging range.
     pub fn extend(&mut self, remote: &mut Remote<'_>, layout: &Layout) -> Result<(), TraceError> {
-        let mut batch = Batch::default();
-        layout
-            .vmas
-            .iter()
-            .filter(|vma| vma.backing == Backing::Zero)
-            .for_each(|vma| self.stage(&mut batch, vma));
-        batch.run(remote).map(drop)
+        self.stage(remote, layout.vmas.iter().filter(|vma| vma.backing == Backing::Zero))
     }
 
-    fn stage(&mut self, batch: &mut Batch, vma: &Vma) {
-        let missing: Vec<_> = self.staged.gaps(&(vma.start..vma.end)).collect();
-        for part in missing {
-            let Some(start) = staged(&part) else { continue };
-            map(batch, &stand_in(vma, start..start + (part.end - part.start)));
-            self.staged.insert(part);
+    fn stage<'v>(
+        &mut self,
+        remote: &mut Remote<'_>,
+        vmas: impl Iterator<Item = &'v Vma>,
+    ) -> Result<(), TraceError> {
+        let (mut batch, mut parts) = (Batch::default(), Vec::new());
+        for vma in vmas {
+            for part in self.staged.gaps(&(vma.start..vma.end)) {
+                let Some(start) = staged(&part) else { continue };
+                // One call each, since a stand-in needs no advice.
+                map(&mut batch, &stand_in(vma, start..start + (part.end - part.start)));
+                parts.push(part);
+            }
         }
+        // What is in the way of a part is the program's, and must not be cleared with the stage.
+        let mut parts = parts.into_iter();
+        batch.run_with(remote, |is_mapped| self.staged.extend(parts.next().filter(|_| is_mapped)))
     }
 
     /// Gives each mapping its memory: if some of it is staged, all of it is moved there.
@@ -72,13 +76,12 @@ impl Staging {
     /// # Errors
     /// When the deputy dies.
     pub(crate) fn place(&mut self, remote: &mut Remote<'_>, vmas: &[Vma]) -> Result<(), TraceError> {
-        let [mut room, mut moves, mut rest]: [Batch; 3] = Default::default();
+        let (mut moves, mut rest) = (Batch::default(), Batch::default());
         let mut moved = Vec::new();
         for vma in vmas {
             let range = vma.start..vma.end;
             match staged(&range).filter(|_| vma.backing == Backing::Zero && self.staged.overlaps(&range)) {
                 Some(at) => {
-                    self.stage(&mut room, vma);
                     moves.attempt(libc::SYS_mremap, moving(at, vma.len(), vma.start));
                     restore(&mut rest, vma);
                     moved.push((at, vma));
@@ -86,15 +89,17 @@ impl Staging {
                 None => map(&mut rest, vma),
             }
         }
-        room.run(remote)?;
-        for ((at, vma), result) in moved.into_iter().zip(moves.run(remote)?) {
+        self.stage(remote, moved.iter().map(|(_, vma)| *vma))?;
+        let mut results = Vec::new();
+        moves.run_with(remote, |has_moved| results.push(has_moved))?;
+        for ((at, vma), has_moved) in moved.into_iter().zip(results) {
             // Room that was made at different times is one mapping, unless the kernel had a reason against it.
-            if result.is_err() {
+            if !has_moved {
                 self.move_by_parts(remote, at, vma)?;
             }
             self.staged.remove(vma.start..vma.end);
         }
-        rest.run(remote).map(drop)
+        rest.run(remote)
     }
 
     /// Page by page in the worst case: nothing of it may be lost.

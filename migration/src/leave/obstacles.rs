@@ -87,8 +87,8 @@ pub fn own(pid: u32) -> io::Result<Vec<String>> {
 /// Whether its children will have process numbers in another namespace.
 fn has_strange_children(pid: u32) -> bool {
     let namespace = |name| fs::read_link(format!("/proc/{pid}/ns/{name}")).ok();
-    // The link cannot be read until that namespace has its first process.
-    namespace("pid_for_children") != namespace("pid")
+    // The link cannot be read until that namespace has its first process. A process that is ending has no namespaces.
+    namespace("pid_for_children") != namespace("pid") && namespace("mnt").is_some()
 }
 
 fn has_timer_of_processor_time(pid: u32) -> bool {

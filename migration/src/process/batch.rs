@@ -23,7 +23,7 @@ struct Call {
 }
 
 impl Batch {
-    /// Adds a call that must succeed. Some of those behind it are made even if it does not.
+    /// Adds a call that must succeed. Those behind it are made even if it does not.
     pub(crate) fn must(&mut self, what: &'static str, nr: i64, args: [u64; 6]) {
         self.0.push(Call { what: Some(what), nr, args });
     }
@@ -33,23 +33,30 @@ impl Batch {
         self.0.push(Call { what: None, nr, args });
     }
 
-    /// Makes the calls in a thread that lands in a foothold, and returns their results. For more than a few, no code of the
-    /// program may be running in that memory.
-    pub(crate) fn run(self, remote: &mut Remote<'_>) -> Result<Vec<Result<u64, Errno>>, TraceError> {
-        let (tid, mut results) = (remote.tid(), Vec::new());
+    /// Makes the calls in a thread that lands in a foothold. For more than a few, no code of the program may be running in that
+    /// memory.
+    pub(crate) fn run(self, remote: &mut Remote<'_>) -> Result<(), TraceError> {
+        self.run_with(remote, |_| ())
+    }
+
+    /// The same, and tells of each call in its order whether it has succeeded.
+    pub(crate) fn run_with(
+        self,
+        remote: &mut Remote<'_>,
+        mut tell: impl FnMut(bool),
+    ) -> Result<(), TraceError> {
+        let (tid, mut failure) = (remote.tid(), None);
         for calls in self.0.chunks(CALLS_MAX) {
             let made = match calls.len() {
                 ..CALLS_MIN => calls.iter().map(|call| remote.call(call.nr, call.args)).collect(),
                 _ => in_a_loop(remote, calls),
             };
             for (call, result) in calls.iter().zip(made?) {
-                if let (Some(what), Err(errno)) = (call.what, result) {
-                    return Err(TraceError::Kernel { what, tid, errno });
-                }
-                results.push(result);
+                tell(result.is_ok());
+                failure = failure.or(call.what.zip(result.err()));
             }
         }
-        Ok(results)
+        failure.map_or(Ok(()), |(what, errno)| Err(TraceError::Kernel { what, tid, errno }))
     }
 }
 

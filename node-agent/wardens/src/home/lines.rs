@@ -97,9 +97,7 @@ impl HomeWarden {
             (Verdict::Execute, Some(deputy)) if deputy.knows(tid) => {
                 // What the deputy has to keep of it counts until it is done with that.
                 let (message, tail, load) = frame;
-                deputy.guest_comes_home(
-                    self.guests.get_mut(guest).is_some_and(|guest| guest.terms.supplements),
-                );
+                deputy.serve(self.guests.get_mut(guest).map(|guest| guest.terms).unwrap_or_default());
                 deputy.message(tid, message, load.within(tail));
             }
             // The last words of a thread that is gone.

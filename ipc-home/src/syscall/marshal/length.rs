@@ -1,0 +1,89 @@
+//! How long a buffer is, and which part of it one piece of a call moves.
+
+use super::PAYLOAD_BYTES;
+use super::gather::{Gather, GatherError};
+use super::memory::{Memory, read_u32};
+use super::split::{self, Split};
+use crate::syscall::vocabulary::Len;
+
+impl<M: Memory> Gather<'_, M> {
+    /// How many bytes the kernel reads at argument `i`, and how many of the buffer's were moved before.
+    pub(super) fn length(&mut self, i: usize, len: Len) -> Result<(u64, usize), GatherError> {
+        let bytes = match len {
+            Len::Bytes(bytes) => u64::from(bytes),
+            Len::Arg(count) => {
+                let asked = self.given[count];
+                let window = self.window(asked).unwrap_or(Window { skip: 0, len: asked });
+                if window.len > u64::from(PAYLOAD_BYTES) {
+                    return Err(GatherError::TooLarge);
+                }
+                self.args[count] = window.len;
+                return Ok((window.skip, to_usize(window.len)?));
+            }
+            Len::Items(count, size) => self.count(count)? * u64::from(size),
+            Len::UpTo(count) => self.count(count)?.min(PAYLOAD_BYTES.into()),
+            Len::Processors(count) => (self.given[count] & u64::from(u32::MAX)).min(PROCESSORS_MAX / 8),
+            Len::Bits(count) => {
+                let bits = self.count(count)?.min(FDS_MAX);
+                self.args[count] = bits;
+                bits.div_ceil(64) * 8
+            }
+            Len::Mail(count) => {
+                let body = i64::try_from(self.given[count]).map_err(|_| GatherError::Invalid)?;
+                u64::from(LONG_BYTES) + body.unsigned_abs()
+            }
+            Len::Handle => {
+                u64::from(LONG_BYTES) + u64::from(read_u32(self.memory, self.given[i])?.min(HANDLE_BYTES))
+            }
+            Len::SchedAttr => {
+                read_u32(self.memory, self.given[i])?.clamp(SCHED_ATTR_BYTES.0, SCHED_ATTR_BYTES.1).into()
+            }
+            Len::MountId(flags) => 4 << (self.given[flags] & 1),
+            Len::BytesUnless(bytes, arg, value) => {
+                if self.given[arg] & u64::from(u32::MAX) == u64::from(value) { 0 } else { u64::from(bytes) }
+            }
+            Len::Deref(_) => return Err(GatherError::NotForwarded),
+        };
+        if bytes > u64::from(PAYLOAD_BYTES) { Err(GatherError::TooMany) } else { Ok((0, to_usize(bytes)?)) }
+    }
+
+    /// Which part of `asked` bytes this piece moves; none for a call that is not made in pieces.
+    pub(super) fn window(&mut self, asked: u64) -> Option<Window> {
+        let (kind, position) = split::rule(self.nr, self.given)?;
+        let total = asked.min(split::TRANSFER_MAX);
+        let from = self.from.min(total);
+        let piece = (total - from).min(u64::from(PAYLOAD_BYTES));
+        if piece < total {
+            self.split = Some(Split { total, from, piece, kind });
+        }
+        if let Some(position) = position {
+            self.args[position] = split::position(self.given[position], from);
+        }
+        Some(Window { skip: from, len: piece })
+    }
+}
+
+/// The part of a buffer that one piece moves.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Window {
+    pub(super) skip: u64,
+    pub(super) len: u64,
+}
+
+pub(super) fn to_usize(bytes: u64) -> Result<usize, GatherError> {
+    usize::try_from(bytes).map_err(|_| GatherError::TooLarge)
+}
+
+/// That the kernel can be built for.
+const PROCESSORS_MAX: u64 = 8192;
+
+/// The opaque part of a file handle, the kernel's `MAX_HANDLE_SZ`.
+const HANDLE_BYTES: u32 = 128;
+
+/// The least and the most that the kernel reads of a `struct sched_attr`.
+const SCHED_ATTR_BYTES: (u32, u32) = (48, 4096);
+
+/// Descriptors that three sets of one `select` can name within a slot.
+const FDS_MAX: u64 = 512 * 1024;
+
+pub(super) const LONG_BYTES: u32 = 8;
