@@ -9,6 +9,7 @@ use migration::travel::image::Rest;
 use super::answers::is_interrupted;
 use super::arguments::{mask_argument, with_rest};
 use super::homeward::need;
+use super::masks::is_due_a_signal;
 use super::memory::View;
 use super::state::{BodyProcess, Kind, Standing, Trapped, Waiting};
 use super::{Guest, running, waits};
@@ -36,8 +37,9 @@ impl Guest {
         };
         thread.mask_in_call = None;
         thread.interrupted_at_home = false;
-        if self.freezing {
-            // Its stop is on the way: the call is issued again where the family goes on.
+        if self.freezing || std::mem::take(&mut thread.was_signalled) && is_due_a_signal(thread.outer) {
+            // Its stop is on the way, and the call is issued again where the family goes on. Or a handler comes first: home
+            // has heard that the signal is here, and would not end the call for it.
             let next = self.answer(tid, task, id, Answer::Return(RESTART_ALWAYS));
             return self.stand(tid, next);
         }

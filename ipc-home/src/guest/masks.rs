@@ -61,10 +61,21 @@ impl Guest {
 
     /// Whether a signal that this mask lets through waits for the thread here.
     pub(super) fn has_pending(&self, tid: u32, mask: u64) -> bool {
-        let Some(thread) = self.threads.get(&tid) else { return false };
-        let Some(process) = self.processes.get(&thread.pid) else { return false };
-        let task = format!("{}/task/{}", process.outer, thread.outer);
-        let waits = |key| procfs::signal_set(&task, key).unwrap_or(0);
-        (waits("SigPnd") | waits("ShdPnd")) & !mask != 0
+        self.threads
+            .get(&tid)
+            .is_some_and(|thread| pending(thread.outer).is_some_and(|(waiting, _)| waiting & !mask != 0))
     }
+}
+
+/// Whether a signal waits for a thread that does not block it.
+pub(super) fn is_due_a_signal(outer: u32) -> bool {
+    pending(outer).is_some_and(|(waiting, blocked)| waiting & !blocked != 0)
+}
+
+/// The signals that wait for a thread or its process, and those that it blocks.
+fn pending(outer: u32) -> Option<(u64, u64)> {
+    let status = procfs::text(format!("/proc/{outer}/status")).ok()?;
+    let set =
+        |key| u64::from_str_radix(status.lines().find_map(|line| line.strip_prefix(key))?.trim(), 16).ok();
+    Some((set("SigPnd:")? | set("ShdPnd:")?, set("SigBlk:")?))
 }

@@ -42,6 +42,8 @@ impl Guest {
         if matches!(thread.standing, Standing::Waiting(..)) {
             thread.deliver_under = thread.mask_in_call;
             thread.was_woken = true;
+        } else {
+            thread.was_signalled = true;
         }
         let info = SigInfo(bytes);
         self.cookies = self.cookies.wrapping_add(1);

@@ -232,6 +232,8 @@ pub(super) struct Thread {
     pub(super) deliver_under: Option<u64>,
     /// A signal has woken it in the call that it waits in.
     pub(super) was_woken: bool,
+    /// A signal was queued since its last call was taken up, when it seemed to run: it may have been in the next one already.
+    pub(super) was_signalled: bool,
     /// The mask that home was told last; before that it has the one from the last node.
     pub(super) told_mask: Option<u64>,
     /// A signal has interrupted its call where that was executed, and it does not know yet.
@@ -263,6 +265,7 @@ impl Thread {
             mask_in_call: None,
             deliver_under: None,
             was_woken: false,
+            was_signalled: false,
             told_mask: None,
             interrupted_at_home: false,
             in_flight: None,
