@@ -103,7 +103,7 @@ print("fired")
 "#,
     ),
     (
-        "an append of more than 256 KiB",
+        "a write of more than 256 KiB that must stay whole",
         r#"
 with open("/tmp/log", "ab", buffering=0) as log:
     print(log.write(b"x" * 300_000), os.path.getsize("/tmp/log"))

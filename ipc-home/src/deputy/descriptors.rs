@@ -3,9 +3,11 @@
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
+use migration::procfs;
 use rustix::fs::{getxattr, major, minor};
 
 use crate::protocol::FileClass;
+use crate::syscall::at_home::{Pieces, at_home};
 use crate::syscall::marshal::{PAYLOAD_BYTES, Request};
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
@@ -24,8 +26,9 @@ pub(super) fn file_class(pid: u32, fd: u64) -> FileClass {
     }
 }
 
-/// Whether a call fills its slot, on a socket whose messages can be longer than that. Only Unix sockets have such.
-pub(super) fn may_cut_a_message(pid: u32, request: &Request) -> bool {
+/// Whether a call fills its slot, and so may be a piece of one that the kernel keeps whole: an append, whoever else writes
+/// there, or a message of a Unix socket; those of other sockets are shorter.
+pub(super) fn may_cut_a_record(pid: u32, request: &Request) -> bool {
     let is_on_descriptor = || row(request.nr).is_some_and(|row| row.args.first() == Some(&Arg::Fd));
     let has_messages = || {
         let mut protocol = [0; 16];
@@ -34,7 +37,17 @@ pub(super) fn may_cut_a_message(pid: u32, request: &Request) -> bool {
         // That of streams is called UNIX-STREAM.
         length.is_ok_and(|length| protocol[..length] == *b"UNIX\0")
     };
-    request.slot_bytes >= PAYLOAD_BYTES && is_on_descriptor() && has_messages()
+    let writes = || {
+        at_home(request.nr).is_some_and(|call| matches!(call.pieces, Pieces::Writes | Pieces::WritesAt(_)))
+    };
+    let appends = || writes() && flags(pid, request.args[0]).is_some_and(|flags| flags & libc::O_APPEND != 0);
+    request.slot_bytes >= PAYLOAD_BYTES && is_on_descriptor() && (appends() || has_messages())
+}
+
+/// How a descriptor was opened.
+pub(super) fn flags(pid: u32, fd: u64) -> Option<i32> {
+    let text = procfs::text(format!("/proc/{pid}/fdinfo/{fd}")).ok()?;
+    i32::from_str_radix(text.lines().find_map(|line| line.strip_prefix("flags:"))?.trim(), 8).ok()
 }
 
 /// Devices that fill any buffer without waiting: zero, full, random and urandom.

@@ -14,7 +14,7 @@ use migration::travel::image::SignalAction;
 
 use super::Deputy;
 use super::births::birth_flags;
-use super::descriptors::{file_class, may_cut_a_message};
+use super::descriptors::{file_class, may_cut_a_record};
 use super::mapped::{Mapped, is_shared_writable};
 use super::restart::interrupted_before;
 use super::state::{Effect, Shadow, Thread};
@@ -52,7 +52,7 @@ impl Deputy {
                 Ok(thread.park(task))
             }
             Work::Call { seq, request, .. }
-                if self.is_guest_recent && !self.is_confined() && may_cut_a_message(thread.pid, &request) =>
+                if self.is_guest_recent && !self.is_confined() && may_cut_a_record(thread.pid, &request) =>
             {
                 self.come_home(thread, tid, seq);
                 Ok(thread.park(task))

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 
-use migration::procfs;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use migration::travel::shared;
 
-use super::Deputy;
+use super::{Deputy, descriptors};
 use crate::protocol::SharedPart;
 
 /// What a process away from home has mapped there.
@@ -55,12 +54,9 @@ impl Deputy {
 /// A single page is no database but a flag, as that of dconf, whose users end where it cannot be mapped.
 pub(super) fn is_shared_writable(pid: u32, [_, length, _, flags, fd, _]: &[u64; 6]) -> bool {
     let is_shared = flags & SHARED != 0 && flags & ANONYMOUS == 0 && !is_memory(pid, *fd);
-    let opened = || {
-        let text = procfs::text(format!("/proc/{pid}/fdinfo/{fd}")).ok()?;
-        let flags = text.lines().find_map(|line| line.strip_prefix("flags:"))?;
-        u32::from_str_radix(flags.trim(), 8).ok()
-    };
-    is_shared && *length > PAGE && opened().is_some_and(|flags| flags & libc::O_ACCMODE.cast_unsigned() != 0)
+    is_shared
+        && *length > PAGE
+        && descriptors::flags(pid, *fd).is_some_and(|flags| flags & libc::O_ACCMODE != 0)
 }
 
 /// Whether a descriptor is of memory that the family can share where it is.

@@ -65,12 +65,7 @@ impl Guest {
             Kind::Mirrored => self.answer(tid, task, id, Answer::Return(result)),
             // A signal came in between: it is queued, and there may be more.
             Kind::Synced if is_restart(result) => self.sync(tid, task, call),
-            Kind::Looked if is_restart(result) => self.look_at_file(tid, task, call),
-            // The kernel appends what comes in one call as one record, whoever else writes there.
-            Kind::Looked if result & APPENDS != 0 && result >= 0 && self.comes_home(tid, LARGE_APPEND) => {
-                Standing::Waiting(task, Waiting { kind: Kind::Homeward, ..call })
-            }
-            Kind::Looked => self.forward(tid, task, Waiting { may_be_split: true, ..call }),
+
             Kind::Synced => self.answer(tid, task, id, Answer::Continue),
             Kind::Forwarded { scatter, split } => {
                 let Some(result) =
@@ -145,7 +140,8 @@ impl Guest {
         let result = if result == RESTART_BLOCK && !going_home { RESTART_WITHOUT_HANDLER } else { result };
         let after = settled(&before, before.orig_rax, result);
         if let Some(thread) = self.threads.get_mut(&tid) {
-            thread.again = Again::of(&after, Rest::Whole, moved);
+            thread.again =
+                Again::of(&after, Rest::Whole, moved).map(|again| Again { is_open: moved > 0, ..again });
         }
         match task.set_registers(&after) {
             Ok(()) => Standing::Still(task),
@@ -245,9 +241,6 @@ pub(super) fn is_interrupted(registers: &Registers) -> bool {
 pub(super) fn is_restart(result: i64) -> bool {
     (RESTART_BLOCK..=-512).contains(&result)
 }
-
-const APPENDS: i64 = libc::O_APPEND as i64;
-const LARGE_APPEND: &str = "an append of more than 256 KiB";
 
 /// Some microseconds where a processor is free.
 const FALLS_ASLEEP_WITHIN: Duration = Duration::from_secs(1);

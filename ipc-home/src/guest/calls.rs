@@ -15,7 +15,7 @@ use super::state::{BodyProcess, Kind, Standing, Trapped, Waiting};
 use super::{Guest, running, waits};
 use crate::protocol::{FromBody, Issue};
 use crate::syscall::classify::classify;
-use crate::syscall::marshal::{GatherError, Plan, Request, Split, SplitKind, gather, gather_piece};
+use crate::syscall::marshal::{GatherError, Plan, Request, gather, gather_piece};
 use crate::syscall::vocabulary::{Class, Special};
 use crate::syscall::{name, rest};
 
@@ -47,17 +47,7 @@ impl Guest {
         let is_again = again.is_some_and(|again| again.is_begun);
         let (rest, moved) = again.map_or((Rest::Whole, 0), |again| (again.rest, again.moved));
         let kind = Kind::Gathering(0);
-        let call = Waiting {
-            notification: id,
-            nr,
-            args,
-            kind,
-            file: None,
-            is_again,
-            rest,
-            moved,
-            may_be_split: false,
-        };
+        let call = Waiting { notification: id, nr, args, kind, file: None, is_again, rest, moved };
         let next = self.dispatch(tid, task, call);
         self.stand(tid, next);
     }
@@ -109,17 +99,11 @@ impl Guest {
             {
                 self.call_at_home(tid, task, call, need)
             }
-            Ok(Plan { is_exact: false, .. })
-                if call.moved == 0 && !call.is_again && self.can_come_home(tid) =>
-            {
+            Ok(Plan { is_exact: false, .. }) if call.moved == 0 && self.can_come_home(tid) => {
                 let what = name(call.nr);
                 self.call_at_home(tid, task, call, (what, libc::EFAULT))
             }
-            Ok(Plan { split: Some(Split { kind: SplitKind::Write, from: 0, piece, total }), .. })
-                if piece < total && self.terms.takes_back && !call.may_be_split =>
-            {
-                self.look_at_file(tid, task, call)
-            }
+
             Ok(Plan { request, image, scatter, split, .. }) => {
                 if let Some(what) = self.prepare_proc_file(tid, call.nr, &image) {
                     return self.call_at_home(tid, task, call, (what, libc::ENOENT));
@@ -257,4 +241,4 @@ pub(super) fn before_call(task: Stopped, registers: &Registers) -> Result<Stoppe
 }
 
 /// Of the instruction.
-const SYSCALL_BYTES: u64 = 2;
+pub(super) const SYSCALL_BYTES: u64 = 2;

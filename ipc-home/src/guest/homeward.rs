@@ -13,9 +13,9 @@ use super::calls::{before_call, skip};
 use super::effect::Effect;
 use super::state::{Kind, Standing, Trapped, Waiting};
 use super::{Guest, waits};
-use crate::protocol::{FileClass, Issue};
+use crate::protocol::FileClass;
 use crate::syscall::at_home::{self, Reach};
-use crate::syscall::marshal::Request;
+use crate::syscall::marshal::{Split, SplitKind};
 
 /// What home does for the family. One of the first version does nothing of it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -64,7 +64,13 @@ impl Guest {
         let Some(thread) = self.threads.get_mut(&tid).filter(|thread| thread.seq == seq) else { return };
         let next = match std::mem::replace(&mut thread.standing, Standing::Lost) {
             Standing::Waiting(task, call) => {
-                let what = crate::syscall::name(call.nr);
+                let what = match call.kind {
+                    Kind::Forwarded {
+                        split: Some(Split { kind: SplitKind::Write | SplitKind::Send, .. }),
+                        ..
+                    } => "a write of more than 256 KiB that must stay whole",
+                    _ => crate::syscall::name(call.nr),
+                };
                 self.call_at_home(tid, task, call, (what, libc::EIO))
             }
             Standing::Trapped(task, Trapped::Map { addr, length, at_exit }) => self.map_itself(
@@ -101,13 +107,6 @@ impl Guest {
         let registers = task.and_then(|task| Ok((task.registers()?, task)));
         let Ok((registers, task)) = registers else { return Standing::Lost };
         self.trap_at_home(tid, task, &registers, need)
-    }
-
-    /// Asks home how the file is open that this call writes to.
-    pub(super) fn look_at_file(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
-        let args = [call.args[0], F_GETFL, 0, 0, 0, 0];
-        self.ask(tid, Request::plain(libc::SYS_fcntl, args), Bytes::new(), Issue::First);
-        Standing::Waiting(task, Waiting { kind: Kind::Looked, ..call })
     }
 
     /// The parent of a child of `vfork` stands still until that has a program of its own, and could not come.
@@ -154,5 +153,3 @@ fn names_cookie(nr: u32, image: &[u8]) -> bool {
     let notify = image.get(12..16).and_then(|word| word.try_into().ok()).map(i32::from_le_bytes);
     i64::from(nr) == libc::SYS_mq_notify && notify == Some(libc::SIGEV_THREAD)
 }
-
-const F_GETFL: u64 = libc::F_GETFL as u64;

@@ -79,7 +79,8 @@ impl Guest {
                     if let Kind::Forwarded { scatter, split } = call.kind {
                         thread.in_flight = Some(InFlight { scatter, split });
                         let Waiting { nr, args, moved, .. } = call;
-                        thread.again = Some(Again { nr, args, rest: Rest::Whole, moved, is_begun: true });
+                        thread.again =
+                            Some(Again { nr, args, rest: Rest::Whole, moved, is_begun: true, is_open: true });
                     }
                     if let Some(process) = self.processes.get(&thread.pid) {
                         let restart = Answer::Return(RESTART_ALWAYS);
@@ -113,6 +114,9 @@ impl Guest {
     pub(super) fn hold(&mut self, tid: u32, task: Stopped, event: Event) -> Standing {
         match backed_up(task, event, &mut self.signals) {
             Ok((task, held)) => {
+                // At a stop by the filter the kernel would make the call that the registers name.
+                let task = if event == Event::Seccomp { Ok(task) } else { self.back_in_call(tid, task) };
+                let Ok(task) = task else { return Standing::Lost };
                 let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
                 if held.is_some() {
                     thread.held_signal = held;
@@ -126,12 +130,6 @@ impl Guest {
             }
             Err(_) => Standing::Lost,
         }
-    }
-
-    /// True when home has answered every call that was under way at the freeze.
-    #[must_use]
-    pub fn is_settled(&self) -> bool {
-        self.threads.values().all(|thread| thread.in_flight.is_none())
     }
 
     /// The threads whose calls home has yet to answer, with their numbers, for logs.

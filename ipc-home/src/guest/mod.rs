@@ -29,6 +29,7 @@ mod mapping;
 mod masks;
 mod memory;
 mod proc_files;
+mod settle;
 mod signals;
 mod state;
 mod stepping;

@@ -3,17 +3,17 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use migration::process::tracee::{Stopped, TraceError};
-use migration::sys::ptrace::{NO_CALL, RESTART_ALWAYS, Registers, Resume, SigInfo};
+use migration::process::tracee::Stopped;
+use migration::sys::ptrace::{Registers, Resume, SigInfo};
 use migration::sys::wait::Event;
 use migration::sys::{procvm, signal};
 
 use super::effect::Effect;
 use super::memory::View;
-use super::state::{Again, InFlight, Standing, Trapped};
-use super::{Guest, running, waits};
+use super::state::Standing;
+use super::{Guest, running};
 use crate::protocol::FromBody;
-use crate::syscall::marshal::{Memory, Plan, gather_piece};
+use crate::syscall::marshal::Memory;
 
 impl Guest {
     /// Home has a signal that this thread's program catches.
@@ -72,48 +72,6 @@ impl Guest {
             }
         }
         self.settle(tid, task, number)
-    }
-
-    /// A handler is about to run. If a move has interrupted a call of this thread that may still be under way at home,
-    /// that call must end first: the handler's calls would get its number and its answer.
-    pub(super) fn settle(&mut self, tid: u32, task: Stopped, number: i32) -> Standing {
-        let Some(Again { nr, args, moved, .. }) = self.in_flight_at_home(tid, &task) else {
-            return self.enter_handler(tid, task, number);
-        };
-        let Some(process) = self.process_of(tid) else { return Standing::Lost };
-        let view = View::of(process);
-        let gathered = gather_piece(nr, &args, moved, &view);
-        let missing = view.missing();
-        match gathered {
-            Ok(Plan { scatter, split, .. }) => {
-                let Ok(task) = into_call(task, nr) else { return Standing::Lost };
-                let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
-                thread.in_flight = Some(InFlight { scatter, split });
-                thread.seq += 1;
-                let seq = thread.seq;
-                self.send(tid, FromBody::Settle { seq }, Bytes::new());
-                waits(task, Trapped::Settling(number))
-            }
-            Err(_) if let Some(page) = missing => {
-                let pid = self.threads.get(&tid).map_or(0, |thread| thread.pid);
-                self.missing(pid, page);
-                waits(task, Trapped::Unsettled(number, page))
-            }
-            // What cannot be gathered was never sent.
-            Err(_) => self.enter_handler(tid, task, number),
-        }
-    }
-
-    /// The call that the thread will issue again, if it was under way at home when a move stopped it.
-    fn in_flight_at_home(&self, tid: u32, task: &Stopped) -> Option<Again> {
-        let again = self.threads.get(&tid)?.again?;
-        let registers = task.registers().ok()?;
-        let nr = u64::from(again.nr);
-        let was_in_call = registers.orig_rax == nr && registers.rax.cast_signed() == RESTART_ALWAYS;
-        // The kernel has set it back before its `syscall` instruction, where the signal has met it.
-        let is_before_call = registers.orig_rax == NO_CALL && registers.rax == nr;
-        let is_it = (was_in_call || is_before_call) && registers.arguments() == again.args;
-        is_it.then_some(again)
     }
 
     /// Lets the kernel deliver the signal at whose delivery the thread stopped.
@@ -183,22 +141,8 @@ pub(super) fn original<'a>(signals: &'a HashMap<i32, SigInfo>, queued: &SigInfo)
     (told.signo() == queued.signo()).then_some(told)
 }
 
-/// A thread that stands before the `syscall` instruction of a call, as it stands in the call when it has to issue it
-/// again.
-fn into_call(task: Stopped, nr: u32) -> Result<Stopped, TraceError> {
-    let registers = task.registers()?;
-    if registers.orig_rax == NO_CALL {
-        let (rax, orig_rax) = (RESTART_ALWAYS.cast_unsigned(), u64::from(nr));
-        task.set_registers(&Registers { rax, orig_rax, rip: registers.rip + SYSCALL_BYTES, ..registers })?;
-    }
-    Ok(task)
-}
-
 /// Signals that come for a family between its capture and the decision where it goes on.
 const LATE_SIGNALS_MAX: usize = 4096;
-
-/// Of the instruction.
-const SYSCALL_BYTES: u64 = 2;
 
 /// `uc_sigmask` in `struct rt_sigframe`: behind the return address, flags, link, stack and `struct sigcontext_64`.
 const MASK_IN_FRAME: u64 = 8 + 40 + 256;

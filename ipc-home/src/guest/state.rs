@@ -126,8 +126,6 @@ pub(super) struct Waiting {
     pub(super) rest: Rest,
     /// Bytes that pieces before the one under way have moved.
     pub(super) moved: u64,
-    /// Nobody tells it from a call that was made in pieces.
-    pub(super) may_be_split: bool,
 }
 
 /// A call that was interrupted by a move, and what of it is behind.
@@ -139,6 +137,8 @@ pub(super) struct Again {
     pub(super) moved: u64,
     /// It may have waited: a signal ends it then. One that was only about to be made is made as if for the first time.
     pub(super) is_begun: bool,
+    /// Home may have made it, or a part of it, and the registers do not tell.
+    pub(super) is_open: bool,
 }
 
 impl Again {
@@ -147,7 +147,14 @@ impl Again {
         let nr = u32::try_from(registers.orig_rax).ok()?;
         let result = registers.rax.cast_signed();
         let is_begun = result != RESTART_ALWAYS || moved > 0;
-        is_restart(result).then(|| Again { nr, args: registers.arguments(), rest, moved, is_begun })
+        is_restart(result).then(|| Again {
+            nr,
+            args: registers.arguments(),
+            rest,
+            moved,
+            is_begun,
+            is_open: true,
+        })
     }
 }
 
@@ -169,8 +176,7 @@ pub(super) enum Kind {
     Mirrored,
     /// Home was only asked whether signals wait; then the guest's kernel does the call.
     Synced,
-    /// Home was asked how the file is open that gets more than one piece.
-    Looked,
+
     /// None comes: the call is made again at home, once the family is there.
     Homeward,
 }

@@ -76,12 +76,12 @@ impl GuestWarden {
     }
 
     fn pursue_taking(&mut self, ask: Ask, transfer: u64) -> Result<Pursuit, String> {
-        let Stage::Living(family) = &self.stage else { return Err(NO_FAMILY.to_owned()) };
+        let Stage::Living(family) = &mut self.stage else { return Err(NO_FAMILY.to_owned()) };
         if !family.guest.is_frozen() {
             return Err("the family does not stand still".to_owned());
         }
         let to_home = family.receiver == Receiver::Deputy;
-        let next = pursuit::take(family.guest.is_ending(), to_home, family.guest.is_settled());
+        let next = pursuit::take(family.guest.is_ending(), to_home, to_home && family.guest.settle_all());
         match next {
             Pursuit::Done => self.send_rest(ask, transfer)?,
             _ => tracing::debug!(calls = ?family.guest.unsettled(), "home has yet to answer"),
