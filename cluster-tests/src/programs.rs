@@ -1,7 +1,7 @@
 //! The self-checking guest programs: `programs/*.c` and `programs/*.go`, compiled when a test asks for them, and
 //! `src/bin/*.rs`.
 
-mod generated;
+mod directories;
 mod lines;
 
 use std::io;
@@ -11,7 +11,7 @@ use std::process::{Command, ExitStatus};
 use thiserror::Error;
 
 use crate::lab::{self, LabError};
-pub use generated::generated;
+pub use directories::{generated, transparency};
 pub use lines::LinesProgram;
 
 /// A guest program. Each prints the same on every run and ends with the same status; what it checks is in its source.

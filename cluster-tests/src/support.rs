@@ -149,6 +149,17 @@ pub fn nobody_is_away(lab: &Lab) -> bool {
     lab.nodes().iter().all(|node| node.bodies().unwrap().is_empty() && node.guest_wardens().is_empty())
 }
 
+/// What the programs of `n1`, which have all ended, came home for by themselves.
+#[must_use]
+pub fn homecomings(lab: &Lab) -> Vec<String> {
+    wait_for("the last news of the wardens", || !lab.node(1).awaits_homecomings());
+    let events = lab.node(1).homing(&["events"]).unwrap().text();
+    events
+        .lines()
+        .filter_map(|line| Some(line.split_once("came home by itself, for ")?.1.to_owned()))
+        .collect()
+}
+
 /// Waits for a condition; `what` did not come if it does not.
 #[track_caller]
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {

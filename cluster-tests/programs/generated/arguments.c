@@ -54,9 +54,9 @@ static long odd_pointer(void)
     return pointers[which].pointer;
 }
 
-static long odd_number(void)
+static long odd_number(char letter)
 {
-    oddity = "number";
+    oddity = strchr("lLnc", letter) ? "count" : "number";
     return ONE_OF(-1, -2, -100, 0x7fffffff, 0x80000000l, 0xffffffffl, 1l << 32 | 3, 1l << 32, 1l << 62, 1l << 63, 65,
         5000);
 }
@@ -254,6 +254,6 @@ long argument(char letter, int odd)
     case 'q': case '#': case 'H': case 'W': case 'Q': case 'G': case 'Z': case 'X': case 'A': case '>': case '<':
         return odd ? odd_pointer() : structure(letter);
     default:
-        return odd ? odd_number() : number(letter);
+        return odd ? odd_number(letter) : number(letter);
     }
 }

@@ -1,10 +1,12 @@
 /* Plays programs that a seed generates, one process after the other, and records what each of their calls did.
  *
- * usage: generated FIRST COUNT DIRECTORY [LEFT_OUT]
+ * usage: generated FIRST COUNT DIRECTORY [SELDOM]
  *
  * Says "ready", waits for a line of input, and plays the programs FIRST to FIRST + COUNT - 1, all in DIRECTORY. The file
  * "record" there gets a line "SEED.ACTOR.LINE ..." for each call: with the same seed, the same wherever it is played, but
- * for what differs natively, too. LEFT_OUT names, with commas between, what is not to be played.
+ * for what differs natively, too. SELDOM names, with commas between, what only one program in ten plays.
+ *
+ * If the line is "away" or "moving", each program starts away from home: until then this one says "home" and waits.
  */
 #define _GNU_SOURCE
 #include "play.h"
@@ -109,9 +111,31 @@ static void lead(void)
     flush();
 }
 
+/* A deputy is traced, a program at home is not. */
+static int is_away(void)
+{
+    char status[512] = "";
+    int file = open("/proc/self/status", O_RDONLY);
+
+    if (read(file, status, sizeof status - 1) < 0 || close(file) != 0)
+        exit(3);
+    return !strstr(status, "TracerPid:\t0\n");
+}
+
+static void leave_home(void)
+{
+    if (is_away())
+        return;
+    puts("home");
+    fflush(stdout);
+    while (!is_away())
+        usleep(1000);
+}
+
 int main(int argc, char **argv)
 {
     long first = argc > 3 ? atol(argv[1]) : 0, count = argc > 3 ? atol(argv[2]) : 0;
+    char travel[16];
     int record;
 
     if (argc == 2)
@@ -122,13 +146,16 @@ int main(int argc, char **argv)
     record = open("record", O_WRONLY | O_CREAT | O_TRUNC | O_APPEND, 0600);
     if (record < 0 || dup3(record, RECORD, O_CLOEXEC) < 0 || close(record) != 0)
         return 3;
-    left_out = argc > 4 ? argv[4] : "";
     puts("ready");
     fflush(stdout);
-    if (getchar() == EOF)
+    if (!fgets(travel, sizeof travel, stdin))
         return 1;
+    is_moving = strcmp(travel, "moving\n") == 0;
     for (long number = first; number < first + count; number++) {
         seed = (unsigned)number;
+        left_out = argc > 4 && number % 10 != 0 ? argv[4] : "";
+        if (is_moving || strcmp(travel, "away\n") == 0)
+            leave_home();
         lead();
     }
     printf("%ld programs\n", count);

@@ -3,6 +3,7 @@
 #include "play.h"
 
 #include <dirent.h>
+#include <errno.h>
 #include <stdio.h>
 #include <string.h>
 #include <sys/stat.h>
@@ -130,6 +131,26 @@ static void note_call(const char *shown, const struct call_kind *kind, long resu
     note("%s = %s %s%s%s", shown, value, error_name(result), memory, signals == signals_taken ? "" : " and a signal");
 }
 
+static long make(const struct call_kind *kind, const long *a)
+{
+    long result;
+
+    if (kind->waits)
+        patience(1);
+    result = raw(kind->nr, a[0], a[1], a[2], a[3], a[4], a[5]);
+    if (kind->waits)
+        patience(0);
+    return result;
+}
+
+/* A call with a timeout was interrupted. If it finds nothing and its time is up at once, it has only met the signal on a
+ * busy machine, as it can natively. For a call that has something to tell the interruption counts. */
+static long unless_timed_out(const struct call_kind *kind, const long *a)
+{
+    memcpy(arena, before, ARENA_BYTES);
+    return make(kind, a) == 0 ? 0 : -EINTR;
+}
+
 void play_call(void)
 {
     const struct call_kind *kind = &call_kinds[chance(call_kinds_count)];
@@ -152,11 +173,9 @@ void play_call(void)
     if (is_left_out(kind->name) || (oddity && (is_left_out(oddity) || is_left_out(part))))
         return;
     memcpy(before, arena, ARENA_BYTES);
-    if (kind->waits)
-        patience(1);
-    result = raw(kind->nr, a[0], a[1], a[2], a[3], a[4], a[5]);
-    if (kind->waits)
-        patience(0);
+    result = make(kind, a);
+    if (result == -EINTR && strpbrk(kind->arguments, "tj"))
+        result = unless_timed_out(kind, a);
     settle(kind->unsteady, (unsigned char *)a[kind->where], result);
     note_call(shown, kind, result, signals);
 }

@@ -44,3 +44,6 @@ long raw(long nr, long a, long b, long c, long d, long e, long f);
 /* True if the test has told to leave this out. */
 int is_left_out(const char *what);
 extern const char *left_out;
+
+/* The program may be stopped at any moment: the kernel then ends a transfer that waits with the count so far. */
+extern int is_moving;

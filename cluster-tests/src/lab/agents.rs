@@ -5,6 +5,8 @@ use std::fs;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use machine::config::CAME_HOME_FILE;
+
 use super::exec::{Finished, Program, User};
 use super::{Lab, LabError, LabNode, process};
 
@@ -152,6 +154,19 @@ impl LabNode {
         let all = format!("tail -v -n +1 {WARDENS}/*.log {AGENT_LOG} 2>/dev/null || true");
         let logs = self.run(&["sh", "-c", &all]).map_or_else(|error| error.to_string(), |logs| logs.text());
         format!("{}: {logs}\n", self.name())
+    }
+
+    /// Whether a home warden may yet tell of a homecoming, or has told of one that the agent has not seen.
+    #[must_use]
+    pub fn awaits_homecomings(&self) -> bool {
+        !self.home_wardens().is_empty()
+            || self.run(&["ls", WARDENS]).is_ok_and(|files| files.text().contains(CAME_HOME_FILE))
+    }
+
+    /// Lets programs that came home by themselves leave again at once; false if there are none.
+    #[must_use]
+    pub fn end_stays(&self) -> bool {
+        self.run(&["sh", "-c", &format!("rm {WARDENS}/*.stay")]).is_ok()
     }
 
     /// The node's agent, as this process numbers it; none if it does not run.

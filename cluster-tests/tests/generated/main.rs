@@ -5,8 +5,8 @@
 //! program 7, and `HOMING_PROGRAMS=1` plays no other.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
-mod left_out;
 mod runs;
+mod seldom;
 
 use std::env;
 use std::process::ExitCode;
@@ -24,10 +24,10 @@ fn main() -> ExitCode {
 
 fn compare(ground: Ground) {
     let lab = cluster(ground, 3);
-    let runs = Runs::new(&lab);
+    let mut runs = Runs::new(&lab);
     let first = number(FIRST_SWITCH).unwrap_or(1);
     let count = number(COUNT_SWITCH).unwrap_or(times(SHORT_COUNT, FULL_COUNT));
-    let (mut calls, mut moves, mut away, mut returns, mut deviations) = (0, 0, 0, 0, Vec::new());
+    let (mut calls, mut moves, mut returns, mut deviations) = (0, 0, 0, 0);
     for from in (first..first + count).step_by(BATCH) {
         let batch = from..(from + BATCH).min(first + count);
         let mut native = runs.play(&batch, Travel::None).record;
@@ -42,25 +42,24 @@ fn compare(ground: Ground) {
         );
         for travel in [Travel::Away, Travel::AllTheTime] {
             let played = runs.play(&batch, travel);
-            (moves, away, returns) =
-                (moves + played.moves, away + 1, returns + usize::from(played.came_home));
-            deviations
-                .extend(native.deviations(&played.record).into_iter().map(|deviation| (travel, deviation)));
+            moves += played.moves;
+            returns += if travel == Travel::Away { played.returns } else { 0 };
+            let found = native.deviations(&played.record);
+            found.iter().take(DEVIATIONS_MAX).for_each(|deviation| tell(travel, deviation));
+            deviations += found.len();
         }
         calls += native.len();
         println!(
-            "programs {first} to {}: {calls} calls, {moves} moves, {returns} of {away} runs came home, {} deviations",
-            batch.end - 1,
-            deviations.len()
+            "programs {first} to {}: {calls} calls, {moves} moves, {returns} came home by themselves, {deviations} deviations",
+            batch.end - 1
         );
-        if deviations.len() > DEVIATIONS_MAX {
+        if deviations > DEVIATIONS_MAX {
             break;
         }
     }
-    deviations.iter().take(DEVIATIONS_MAX).for_each(|(travel, deviation)| tell(*travel, deviation));
-    assert_eq!(deviations.len(), 0, "calls that did not do as natively");
-    // At home they are compared with themselves. One of a few does so by chance.
-    assert!(returns <= 1 || returns * 10 <= away, "{returns} of {away} runs came home");
+    assert_eq!(deviations, 0, "calls that did not do as natively");
+    // At home they are compared with themselves.
+    assert!(returns <= 1 + count / 5, "{returns} of {count} programs came home");
 }
 
 fn tell(travel: Travel, deviation: &Deviation) {
@@ -79,8 +78,8 @@ fn number(switch: &str) -> Option<usize> {
 const FIRST_SWITCH: &str = "HOMING_SEED";
 const COUNT_SWITCH: &str = "HOMING_PROGRAMS";
 
-const SHORT_COUNT: usize = 200;
-const FULL_COUNT: usize = 10_000;
+const SHORT_COUNT: usize = 100;
+const FULL_COUNT: usize = 10_400;
 
 /// Programs that one process plays, one after the other.
 const BATCH: usize = 100;

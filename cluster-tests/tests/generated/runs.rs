@@ -2,15 +2,16 @@
 
 use std::io::Write;
 use std::ops::Range;
+use std::thread;
 use std::time::Duration;
 
 use cluster_tests::check::Record;
 use cluster_tests::lab::{Lab, Program, Running, Stay, User, Work};
 use cluster_tests::programs::generated;
-use cluster_tests::support::{PATIENCE, migrate, try_to_migrate};
+use cluster_tests::support::{Chance, PATIENCE, migrate, times, try_to_migrate, wait_for};
 use tempfile::TempDir;
 
-use super::left_out;
+use super::seldom::SELDOM;
 
 /// Where programs are while they are played.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +20,7 @@ pub(crate) enum Travel {
     None,
     /// At one guest.
     Away,
-    /// Here and there, and moved again as soon as they are there.
+    /// Here and there, and moved again after a moment.
     AllTheTime,
 }
 
@@ -28,29 +29,30 @@ pub(crate) struct Played {
     /// What the programs noted.
     pub(crate) record: Record,
     pub(crate) moves: usize,
-    /// A call has brought them home, and the rest was played there.
-    pub(crate) came_home: bool,
+    /// How often the next program had to wait at home.
+    pub(crate) returns: usize,
 }
 
 /// A lab where programs are played.
 pub(crate) struct Runs<'l> {
     lab: &'l Lab,
+    chance: Chance,
 }
 
 impl Runs<'_> {
     pub(crate) fn new(lab: &Lab) -> Runs<'_> {
         let directory = TempDir::new().unwrap();
         lab.node(1).install(&generated(directory.path()).unwrap(), PROGRAM).unwrap();
-        Runs { lab }
+        Runs { lab, chance: Chance::new() }
     }
 
     /// Plays the programs of these seeds.
-    pub(crate) fn play(&self, seeds: &Range<usize>, travel: Travel) -> Played {
+    pub(crate) fn play(&mut self, seeds: &Range<usize>, travel: Travel) -> Played {
         let home = self.lab.node(1);
         let id = User::Worker.id().to_string();
         home.run(&["rm", "-rf", GROUND]).unwrap();
         home.run(&["install", "-d", "-o", &id, "-g", &id, GROUND]).unwrap();
-        let args = [&seeds.start.to_string(), &seeds.len().to_string(), GROUND, &left_out::list()];
+        let args = [&seeds.start.to_string(), &seeds.len().to_string(), GROUND, &SELDOM.join(",")];
         let mut running = home.exec(&Program::new(PROGRAM).args(&args)).unwrap();
         running.wait_for_output(PATIENCE, |output| output == b"ready\n").unwrap();
         let mut moves = 0;
@@ -60,43 +62,69 @@ impl Runs<'_> {
             Stay::prove(whole.outer_pid, self.lab.node(2), Work::Waits, PATIENCE).unwrap();
             moves += 1;
         }
-        running.stdin().unwrap().write_all(b"\n").unwrap();
-        if travel == Travel::AllTheTime {
-            moves += self.move_on(&mut running);
+        let (word, places): (_, &[_]) = match travel {
+            Travel::None => ("home", &[]),
+            Travel::Away => ("away", &["n2"]),
+            Travel::AllTheTime => ("moving", &["n3", "home", "n2"]),
+        };
+        writeln!(running.stdin().unwrap(), "{word}").unwrap();
+        for to in places.iter().cycle() {
+            if travel == Travel::Away {
+                wait_for("a return, or the end", || {
+                    returns(&running.output_so_far()) >= moves && home.end_stays()
+                        || running.whole().has_ended()
+                });
+            }
+            if !self.move_on(&mut running, to) {
+                break;
+            }
+            moves += 1;
+            if travel == Travel::AllTheTime && *to != "home" {
+                // So that a move meets a program at any point, and not only at its start.
+                thread::sleep(STAYS_MAX[times(0, 1)].mul_f64(self.chance.part()));
+            }
         }
-        let returned = format!("{} generated: came home", running.pid());
         let finished = running.finish(RUN_PATIENCE).unwrap();
         assert_eq!(finished.code, 0, "{travel:?}: {}{}", finished.text(), home.logs());
-        let events = home.homing(&["events"]).unwrap().text();
-        let came_home = events.lines().find(|line| line.contains(&returned));
-        came_home.iter().for_each(|line| println!("{travel:?}: {line}"));
+
         let record = home.read_file(&format!("{GROUND}/record")).unwrap();
         Played {
             record: Record::parse(&String::from_utf8_lossy(&record)),
             moves,
-            came_home: came_home.is_some(),
+            returns: returns(&finished.output),
         }
     }
 
-    /// Until the program has ended. A move is refused while a child of it is stopped, as some are for a moment.
-    fn move_on(&self, running: &mut Running) -> usize {
-        let mut moves = 0;
-        for to in ["n3", "home", "n2"].iter().cycle() {
+    /// False if the program has ended. A move is refused while a child of it is stopped, as some are for a moment.
+    fn move_on(&self, running: &mut Running, to: &str) -> bool {
+        let mut has_ended = false;
+        wait_for("a move", || {
             let moved = try_to_migrate(self.lab, running.pid(), to);
-            if running.has_ended().unwrap() || running.whole().has_ended() {
-                break;
+            has_ended = running.has_ended().unwrap() || running.whole().has_ended();
+            match &moved {
+                Err(reason) if reason.contains("came home by itself") => {
+                    assert!(self.lab.node(1).end_stays())
+                }
+                Err(reason) => assert!(
+                    has_ended || reason.contains("stopped") || reason.contains("busy: moving"),
+                    "{reason}"
+                ),
+                Ok(()) => {}
             }
-            match moved {
-                Ok(()) => moves += 1,
-                Err(reason) if reason.contains("came home by itself") => break,
-                Err(reason) => assert!(reason.contains("stopped"), "{reason}"),
-            }
-        }
-        moves
+            has_ended || moved.is_ok()
+        });
+        !has_ended
     }
 }
 
+fn returns(output: &[u8]) -> usize {
+    String::from_utf8_lossy(output).matches("home\n").count()
+}
+
 const PROGRAM: &str = "/tmp/generated";
+
+/// A few programs long; longer in the long form, whose time would else go into moves.
+const STAYS_MAX: [Duration; 2] = [Duration::from_millis(300), Duration::from_millis(1500)];
 
 /// Where they play.
 const GROUND: &str = "/home/worker/ground";

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use cluster_tests::check::Difference;
 use cluster_tests::lab::{self, Ground, Lab, LabNode, Program, Running, User};
 use cluster_tests::programs::LinesProgram;
-use cluster_tests::support::{times, wait_for};
+use cluster_tests::support::{migrate, times, wait_for};
 use tempfile::TempDir;
 
 /// Each of these programs leaves its `home` for a `guest`, goes on to a node with this machine's kernel, and returns.
@@ -26,6 +26,14 @@ pub(crate) fn with_another_version(program: &Path) {
         lab.node(number).play_version(shared.clone());
         lab.start_cluster().unwrap();
         travel(&lab, &[LinesProgram::Clock, LinesProgram::Threads, LinesProgram::Pipes]);
+        // Calls that one version makes at home and the other one at the guest.
+        let script = "import os, resource; print(flush=True); input(); \
+                      os.sched_getaffinity(0), os.sched_getscheduler(0), os.times(), resource.getrusage(-1)";
+        let mut asking = lab.node(1).exec(&Program::new("python3").args(&["-c", script])).unwrap();
+        asking.wait_for_output(PATIENCE, |output| !output.is_empty()).unwrap();
+        migrate(&lab, asking.pid(), "n2");
+        asking.feed(b"\n".to_vec(), Duration::ZERO);
+        assert_eq!(asking.finish(PATIENCE).unwrap().code, 0);
     }
 }
 

@@ -201,7 +201,7 @@ sbcl --noinform --non-interactive --eval '(require :sb-posix)' --load a.lisp"#,
     Job::new("sqlite", &["sqlite3"], SQLITE),
     Job {
         part: Some("sqlite3"),
-        stays: Some("it writes a file through its memory"),
+        stays: MAPPED_FILE,
         ..Job::new(
             "sqlite_wal",
             &["sqlite3"],
@@ -224,14 +224,50 @@ classes='--vm 1 --vm-bytes 32m --shm 1 --sem 1 --mq 1 --pipe 1 --sock 1 --timer 
 stress-ng --verify $classes -t $((N * 2 + 2)) > log 2>&1; echo $?; grep -c -i -E 'fail|error' log",
     ),
     Job {
-        prepare: r#"cat > ring.c <<'END'
+        prepare: RING,
+        ..Job::new(
+            "mpi",
+            &["mpirun", "mpicc"],
+            "TMPDIR=/dev/shm mpirun --oversubscribe -n 3 ./ring $((N * 30))",
+        )
+    },
+    Job {
+        prepare: RING,
+        part: Some("ring"),
+        ..Job::new(
+            "mpi_over_tcp",
+            &["mpirun", "mpicc"],
+            "PMIX_MCA_gds=hash mpirun --oversubscribe --mca btl tcp,self --mca btl_tcp_if_include lo -n 2 ./ring $((N * 6))",
+        )
+    },
+    Job {
+        stays: MAPPED_FILE,
+        ..Job::new(
+            "chromium",
+            &["chromium"],
+            r#"
+echo '<script>let s = 0; for (let i = 0; i < 1e8; i++) s = (s * 31 + i) % 1000003; document.write(s)</script>' > a.html
+for i in $(seq $((N * 2))); do
+    chromium --headless --no-sandbox --disable-gpu --disable-background-networking --host-resolver-rules='MAP * ~NOTFOUND' --dump-dom a.html 2> log
+done"#,
+        )
+    },
+    Job::new("python", &["python3"], include_str!("python.sh")),
+];
+
+/// Before a move, and after one.
+const MAPPED_FILE: &[&str] = &["writable memory shared with a file", "mmap of a shared writable file"];
+
+const SQLITE: &str = include_str!("sqlite.sh");
+
+const RING: &str = r#"cat > ring.c <<'END'
 #include <mpi.h>
 #include <stdio.h>
 #include <stdlib.h>
 int main(int argc, char **argv) {
     static double part[20000]; double sum = 0, all; int me, count;
     MPI_Init(&argc, &argv); MPI_Comm_rank(MPI_COMM_WORLD, &me); MPI_Comm_size(MPI_COMM_WORLD, &count);
-    for (int round = 0; round < 30 * atoi(argv[1]); round++) {
+    for (int round = 0; round < atoi(argv[1]); round++) {
         for (int step = 0; step < 300; step++) {
             for (int i = 0; i < 20000; i++) part[i] = part[i] * 0.5 + me + round;
             MPI_Sendrecv_replace(part, 20000, MPI_DOUBLE, (me + 1) % count, 0, (me + count - 1) % count, 0, MPI_COMM_WORLD, MPI_STATUS_IGNORE);
@@ -243,10 +279,4 @@ int main(int argc, char **argv) {
     MPI_Finalize(); return 0;
 }
 END
-mpicc -O2 -o ring ring.c"#,
-        ..Job::new("mpi", &["mpirun", "mpicc"], "TMPDIR=/dev/shm mpirun --oversubscribe -n 3 ./ring $N")
-    },
-    Job::new("python", &["python3"], include_str!("python.sh")),
-];
-
-const SQLITE: &str = include_str!("sqlite.sh");
+mpicc -O2 -o ring ring.c"#;

@@ -1,8 +1,8 @@
 //! Programs as a distribution packages them, each at a real job, moved at any moment of it: they write what they write natively.
 //!
-//! Those that this machine has are run. Ordinarily each gets a few orders to move; with `HOMING_FULL=1`, for which `cluster-tests/run`
-//! installs all of them, twenty, and the last test says how many stayed away whenever they were sent. `HOMING_SEED` repeats a run's
-//! moments.
+//! Ordinarily a few of them get a few orders to move. With `HOMING_FULL=1`, for which `cluster-tests/run` installs all of them, each
+//! job is run until it has had twenty, and prints its refusals and homecomings. `HOMING_SEED` repeats a run's moments, and
+//! `HOMING_AMOUNT=8` gives each job eight times as much to do.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod jobs;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Ground, Lab, Program, Running};
-use cluster_tests::support::{Chance, cluster, times, try_to_migrate};
+use cluster_tests::support::{Chance, cluster, homecomings, is_full, times, try_to_migrate, wait_for};
 
 /// A job for a program of a package.
 pub(crate) struct Job {
@@ -25,21 +25,21 @@ pub(crate) struct Job {
     prepare: &'static str,
     /// For bash; `$N` says how much is to be done.
     run: &'static str,
-    /// The process that is moved, if not all of the job.
+    /// The process that is moved, if not all of the job: its name, or the path of a file that gets its pid.
     part: Option<&'static str>,
-    /// Why it does not go, or comes home, if so.
-    stays: Option<&'static str>,
+    /// What it may be refused for, or come home for, depending on the moments of the orders.
+    stays: &'static [&'static str],
 }
 
 impl Job {
     /// One that is moved as a whole, and stays away.
     const fn new(name: &'static str, needs: &'static [&'static str], run: &'static str) -> Job {
-        Job { name, needs, prepare: "", run, part: None, stays: None }
+        Job { name, needs, prepare: "", run, part: None, stays: &[] }
     }
 }
 
 fn main() -> ExitCode {
-    let all = jobs::ALL.iter().chain(servers::ALL);
+    let all = jobs::ALL.iter().chain(servers::ALL).filter(|job| is_full() || SHORT.contains(&job.name));
     let tests = all.fold(Tests::new(), |tests, job| {
         tests.on_with(job.needs, Ground::Namespaces, job.name, move |ground| do_as_natively(ground, job))
     });
@@ -49,18 +49,30 @@ fn main() -> ExitCode {
 fn do_as_natively(ground: Ground, job: &Job) {
     let lab = cluster(ground, 3);
     let (native, _) = play(&lab, job, None);
-    let (moved, said) = play(&lab, job, Some(Chance::new()));
-    let home = lab.node(1).homing(&["events"]).unwrap().text();
-    let homecomings = home.lines().filter(|line| line.contains("came home by itself, ")).count();
-    let orders_min = times(1, FULL_ORDERS);
-    let refused: Vec<&String> = said.iter().filter_map(|order| order.as_ref().err()).collect();
-    println!("{}: {} orders, {} refused, {homecomings} homecomings", job.name, said.len(), refused.len());
+    assert!(!native.1.is_empty(), "natively it has written nothing");
+    let (mut chance, mut said, wanted) = (Chance::new(), Vec::new(), times(SHORT_ORDERS, FULL_ORDERS));
+    for run in 0.. {
+        assert!(run < FULL_ORDERS, "it ends too soon: {} orders in {run} runs", said.len());
+        let (moved, orders) = play(&lab, job, Some((chance.split(), wanted - said.len())));
+        assert_eq!(moved.0, native.0, "exit codes; {}", moved.1);
+        assert_eq!(lines_apart(&native.1, &moved.1), None, "output");
+        said.extend(orders);
+        if said.len() == wanted {
+            break;
+        }
+    }
+    let homecomings = homecomings(&lab);
+    let refused: Vec<String> = said.into_iter().filter_map(Result::err).collect();
+    println!("{}: {wanted} orders, {} refused, homecomings {homecomings:?}", job.name, refused.len());
     refused.iter().for_each(|reason| println!("  {}", reason.trim().replace('\n', " ")));
-    assert_eq!(moved.0, native.0, "exit codes; {}", moved.1);
-    assert_eq!(lines_apart(&native.1, &moved.1), None, "output");
-    assert!(said.len() >= orders_min, "it has ended after {} orders", said.len());
-    let stays = refused.len() + homecomings > 0;
-    assert_eq!(stays, job.stays.is_some(), "{:?} {home}", job.stays);
+    for reason in refused.iter().chain(&homecomings) {
+        // An order may meet it on its way home.
+        let is_returning = !homecomings.is_empty() && reason.contains("busy: moving");
+        assert!(
+            is_returning || job.stays.iter().any(|known| reason.contains(known)),
+            "it did not stay away: {reason}"
+        );
+    }
 }
 
 /// The first line that is not the same in both.
@@ -78,9 +90,9 @@ fn lines_apart<'a>(one: &'a str, other: &'a str) -> Option<(Option<&'a str>, Opt
 type Order = Result<(), String>;
 
 /// Runs a job to its end, and says what became of each order to move.
-fn play(lab: &Lab, job: &Job, chance: Option<Chance>) -> ((i32, String), Vec<Order>) {
+fn play(lab: &Lab, job: &Job, chance: Option<(Chance, usize)>) -> ((i32, String), Vec<Order>) {
     let home = lab.node(1);
-    let amount = times(1, FULL_AMOUNT).to_string();
+    let amount = std::env::var("HOMING_AMOUNT").unwrap_or_else(|_| "1".to_owned());
     let script = |script: &str| {
         let script = format!("mkdir -p /tmp/job && cd /tmp/job || exit 99\nexport {VARIABLES}\n{script}");
         home.exec(&Program::new("bash").args(&["-c", &script]).env("N", &amount)).unwrap()
@@ -94,18 +106,26 @@ fn play(lab: &Lab, job: &Job, chance: Option<Chance>) -> ((i32, String), Vec<Ord
     ((finished.code, finished.text()), orders)
 }
 
-fn order(lab: &Lab, job: &Job, running: &mut Running, mut chance: Chance) -> Vec<Order> {
-    let part = match job.part {
-        Some(name) => running.child(name, limit()).unwrap(),
-        None => running.whole(),
+fn order(lab: &Lab, job: &Job, running: &mut Running, (mut chance, count): (Chance, usize)) -> Vec<Order> {
+    let home = lab.node(1);
+    let named_in = |path| String::from_utf8(home.read_file(path).ok()?).ok()?.lines().next()?.parse().ok();
+    let pid = match job.part {
+        Some(path) if path.starts_with('/') => {
+            wait_for(path, || named_in(path).is_some());
+            named_in(path).unwrap()
+        }
+        Some(name) => running.child(name, limit()).unwrap().pid,
+        None => running.pid(),
     };
+    // A process that has ended has no program.
+    let has_ended = || home.run(&["readlink", &format!("/proc/{pid}/exe")]).is_err();
     let (mut at, mut orders) = (0, Vec::new());
-    while orders.len() < times(SHORT_ORDERS, FULL_ORDERS) {
+    while orders.len() < count {
         thread::sleep(PAUSE_MAX.mul_f64(chance.part()));
         // Any of the others.
         let to = (at + 1 + chance.below(PLACES.len() - 1)) % PLACES.len();
-        let order = try_to_migrate(lab, part.pid, PLACES[to]);
-        if part.has_ended() || running.has_ended().unwrap() {
+        let order = try_to_migrate(lab, pid, PLACES[to]);
+        if order.is_err() && has_ended() || running.has_ended().unwrap() {
             break;
         }
         at = if order.is_ok() { to } else { at };
@@ -124,6 +144,6 @@ const SHORT_ORDERS: usize = 3;
 const FULL_ORDERS: usize = 20;
 /// Between two orders.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
-/// How much more a job has to do then.
-const FULL_AMOUNT: usize = 8;
+/// Those whose packages the other tests need, too.
+const SHORT: [&str; 5] = ["java", "make", "python", "redis", "tmux"];
 const LIMITS: [Duration; 2] = [Duration::from_secs(150), Duration::from_secs(500)];

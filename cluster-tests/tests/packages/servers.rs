@@ -68,20 +68,48 @@ $ask t -e 'checksum table a; check table a'; $ask -e shutdown; wait"#,
         )
     },
     Job {
-        prepare: "PATH=$PATH:$(echo /usr/lib/postgresql/*/bin) initdb -D data -U worker -A trust",
-        part: Some("postgres"),
-        stays: Some("it has memory of shmget"),
+        prepare: INITDB,
+        part: Some("/tmp/job/server"),
+        stays: AT_SHUTDOWN,
+        ..Job::new("postgres", &["pgbench", "psql"], PGBENCH)
+    },
+    // One connection is named, and takes the server along.
+    Job {
+        prepare: INITDB,
+        part: Some("/tmp/job/backend"),
+        stays: AT_SHUTDOWN,
+        ..Job::new("postgres_backend", &["pgbench", "psql"], PGBENCH)
+    },
+    Job {
+        prepare: r"
+mkdir www; seq 20000 > www/a.txt
+cat > conf <<END
+daemon off; worker_processes 3; pid pid; events {}
+http {
+    access_log off; $(printf '%s_temp_path temp; ' client_body proxy fastcgi uwsgi scgi)
+    server { listen 127.0.0.1:8082; root www; }
+}
+END",
+        part: Some("/tmp/job/pid"),
         ..Job::new(
-            "postgres",
-            &["pgbench", "psql"],
+            "nginx",
+            &["nginx", "ab"],
+            r"
+nginx -p /tmp/job -e errors -c conf & until [ -s pid ]; do sleep 0.1; done
+for i in $(seq $((N * 10))); do ab -q -n 500 -c 4 http://127.0.0.1:8082/a.txt | grep -E 'Complete|Failed|Document Length'; done
+kill %1; wait",
+        )
+    },
+    Job {
+        part: Some("/tmp/job/pid"),
+        ..Job::new(
+            "vim_typed_into",
+            &["tmux", "vim"],
             r#"
-PATH=$PATH:$(echo /usr/lib/postgresql/*/bin); to='-h /tmp/job -U worker'
-postgres -D data -k /tmp/job -c listen_addresses= -c autovacuum=off 2> log & until createdb $to t 2> /dev/null; do sleep 0.1; done
-pgbench $to -q -i t 2> /dev/null
-for i in $(seq $((N * 2))); do pgbench $to -n -c 3 -t 300 t 2>&1 | grep -E 'actually|failed'; done
-psql $to -At t -c 'select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history),
-    (select count(*) from pgbench_history), (select sum(bbalance) from pgbench_branches) = (select sum(tbalance) from pgbench_tellers)'
-kill -INT %1; wait"#,
+tmux -D -S socket -f /dev/null & until tmux -N -S socket new-session -d -x 100 -y 30 'echo $$ > pid; exec vim -N -n -u NONE text' 2> log; do sleep 0.1; done
+shows() { until tmux -S socket capture-pane -p | grep -q "$1"; do sleep 0.05; done; }; shows '^~'
+for i in $(seq $((N * 30))); do tmux -S socket send-keys "oline $i" Escape yyp C-a 'A again' Escape; shows "line $((i + 1)) again"; done
+tmux -S socket send-keys :w Enter; shows written; cat text; tmux -S socket kill-server"#,
         )
     },
     Job {
@@ -109,3 +137,21 @@ tmux -S socket capture-pane -p -S -500 | grep -c '^[0-9]*$'; tmux -S socket capt
         )
     },
 ];
+
+/// The last thing that the server does.
+const AT_SHUTDOWN: &[&str] = &["shmdt"];
+
+const INITDB: &str =
+    "PATH=$PATH:$(echo /usr/lib/postgresql/*/bin) initdb --no-sync -D data -U worker -A trust";
+
+/// The files `server` and `backend` name processes once the server is up.
+const PGBENCH: &str = r#"
+PATH=$PATH:$(echo /usr/lib/postgresql/*/bin); to='-h /tmp/job -U worker'
+postgres -D data -k /tmp/job -c listen_addresses= -c autovacuum=off 2> log & until createdb $to t 2> /dev/null; do sleep 0.1; done
+echo $! > server
+psql $to -At t -c 'select pg_backend_pid()' -c 'select pg_sleep(1000)' > backend 2> /dev/null &
+pgbench $to -q -i t 2> /dev/null
+for i in $(seq $((N * 2))); do pgbench $to -n -c 3 -t 300 t 2>&1 | grep -E 'actually|failed'; done
+psql $to -At t -c 'select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history),
+    (select count(*) from pgbench_history), (select sum(bbalance) from pgbench_branches) = (select sum(tbalance) from pgbench_tellers)'
+kill -INT %1; wait"#;

@@ -1,0 +1,206 @@
+/* Calls with pointers inside their structures, and calls that are larger than one piece. */
+#include "case.h"
+
+#include <linux/ethtool.h>
+#include <linux/filter.h>
+#include <linux/if_tun.h>
+#include <linux/sockios.h>
+#include <mqueue.h>
+#include <net/if.h>
+#include <netinet/in.h>
+#include <poll.h>
+#include <semaphore.h>
+#include <sys/ioctl.h>
+#include <sys/socket.h>
+#include <sys/uio.h>
+
+static char buffer[MIB] __attribute__((aligned(PAGE)));
+
+CASE(socket_filter)
+{
+    struct sock_filter keep_three = BPF_STMT(BPF_RET | BPF_K, 3);
+    struct sock_fprog filter = {1, &keep_three};
+    int pair[2];
+
+    station();
+    NEED(socketpair(AF_UNIX, SOCK_DGRAM, 0, pair) == 0);
+    NEED(setsockopt(pair[0], SOL_SOCKET, SO_ATTACH_FILTER, &filter, sizeof filter) == 0);
+    NEED(write(pair[1], "message", 7) == 7 && read(pair[0], buffer, 7) == 3);
+}
+
+static void post(union sigval value)
+{
+    sem_post(value.sival_ptr);
+}
+
+CASE(queue_notifies_a_thread)
+{
+    struct mq_attr sizes = {.mq_maxmsg = 4, .mq_msgsize = 64};
+    mqd_t queue = mq_open("/case", O_RDWR | O_CREAT, 0600, &sizes);
+    sem_t called;
+    struct sigevent event = {.sigev_notify = SIGEV_THREAD, .sigev_notify_function = post, .sigev_value.sival_ptr = &called};
+
+    NEED(mq_unlink("/case") == 0 && sem_init(&called, 0, 0) == 0);
+    station();
+    NEED(mq_notify(queue, &event) == 0 && mq_send(queue, "hi", 3, 0) == 0 && sem_wait(&called) == 0);
+}
+
+CASE(list_of_interfaces)
+{
+    struct ifconf list = {.ifc_len = PAGE, .ifc_buf = buffer};
+
+    station();
+    NEED(ioctl(socket(AF_INET, SOCK_DGRAM, 0), SIOCGIFCONF, &list) == 0);
+    printf("%d bytes, first %s\n", list.ifc_len, list.ifc_req->ifr_name);
+}
+
+CASE(ethtool)
+{
+    struct ethtool_value link = {.cmd = ETHTOOL_GLINK};
+    struct ifreq request = {.ifr_name = "lo", .ifr_data = (void *)&link};
+
+    station();
+    SHOW(ioctl(socket(AF_INET, SOCK_DGRAM, 0), SIOCETHTOOL, &request));
+    SHOW(link.data);
+}
+
+/* The number of TUNSETIFF tells of an int, and the kernel takes a whole request. */
+CASE(command_that_lies_about_its_size)
+{
+    struct ifreq request = {.ifr_name = "case", .ifr_flags = IFF_TUN};
+
+    station();
+    SHOW(ioctl(socket(AF_INET, SOCK_DGRAM, 0), TUNSETIFF, &request));
+}
+
+CASE(zero_copy)
+{
+    struct sockaddr_in address = {.sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
+    socklen_t length = sizeof address;
+    int server = socket(AF_INET, SOCK_STREAM, 0), client = socket(AF_INET, SOCK_STREAM, 0), on = 1;
+
+    NEED(bind(server, &address, length) == 0 && listen(server, 1) == 0 && getsockname(server, &address, &length) == 0);
+    NEED(connect(client, &address, length) == 0 && setsockopt(client, SOL_SOCKET, SO_ZEROCOPY, &on, sizeof on) == 0);
+    station();
+    NEED(send(client, "first ", 6, MSG_ZEROCOPY | MSG_MORE) == 6 && send(client, "second", 6, MSG_ZEROCOPY) == 6);
+    NEED(recv(accept(server, NULL, NULL), buffer, 12, MSG_WAITALL) == 12);
+    puts(buffer);
+}
+
+CASE(large_reads_of_devices)
+{
+    station();
+    NEED(read(open("/dev/zero", O_RDONLY), buffer, MIB) == MIB);
+    NEED(read(open("/dev/urandom", O_RDONLY), buffer, MIB) == MIB);
+}
+
+CASE(wait_for_a_whole_message)
+{
+    struct iovec all = {buffer, MIB};
+    struct msghdr message = {.msg_iov = &all, .msg_iovlen = 1};
+    int pair[2];
+    pid_t child;
+
+    NEED(socketpair(AF_UNIX, SOCK_STREAM, 0, pair) == 0);
+    if ((child = fork()) == 0)
+        _exit(write(pair[1], buffer, MIB) != MIB);
+    station();
+    NEED(recvmsg(pair[0], &message, MSG_WAITALL) == MIB);
+    reap(child);
+}
+
+static void *write_all(void *file)
+{
+    NEED(write(*(int *)file, buffer, MIB) == MIB && close(*(int *)file) == 0);
+    return NULL;
+}
+
+/* Its first piece waits at home while the program goes from one guest to the next. */
+CASE(large_write_through_a_hop)
+{
+    char part[PAGE];
+    long total = 0, count;
+    pthread_t writer;
+    int ends[2];
+
+    station();
+    NEED(pipe(ends) == 0 && pthread_create(&writer, NULL, write_all, &ends[1]) == 0);
+    NEED(poll(&(struct pollfd){.fd = ends[0], .events = POLLIN}, 1, -1) == 1);
+    station();
+    while ((count = read(ends[0], part, sizeof part)) > 0)
+        total += count;
+    SHOW(total);
+}
+
+static void pass_large_datagram(int is_sent_away)
+{
+    int pair[2], room = MIB, bytes = 300000;
+
+    NEED(socketpair(AF_UNIX, SOCK_DGRAM, 0, pair) == 0);
+    NEED(setsockopt(pair[1], SOL_SOCKET, SO_SNDBUF, &room, sizeof room) == 0);
+    if (is_sent_away)
+        station();
+    NEED(write(pair[1], buffer, (size_t)bytes) == bytes);
+    if (!is_sent_away)
+        station();
+    NEED(recv(pair[0], buffer, MIB, 0) == bytes);
+}
+
+CASE(large_datagram_sent)
+{
+    pass_large_datagram(1);
+}
+
+CASE(large_datagram_received)
+{
+    pass_large_datagram(0);
+}
+
+CASE(direct_vectors)
+{
+    struct iovec parts[] = {{buffer, PAGE}, {buffer + 4 * PAGE, PAGE}};
+    int file = open("/usr/bin/bash", O_RDONLY | O_DIRECT);
+
+    station();
+    SHOW(readv(file, parts, 2));
+    SHOW(buffer[1]);
+}
+
+CASE(long_poll)
+{
+    static struct pollfd all[20000];
+    struct rlimit limit;
+
+    NEED(getrlimit(RLIMIT_NOFILE, &limit) == 0);
+    limit.rlim_cur = limit.rlim_max < 20000 ? limit.rlim_max : 20000;
+    NEED(setrlimit(RLIMIT_NOFILE, &limit) == 0);
+    for (size_t i = 0; i < limit.rlim_cur; i++)
+        all[i] = (struct pollfd){.fd = 1, .events = POLLOUT};
+    station();
+    NEED(poll(all, limit.rlim_cur, -1) == (int)limit.rlim_cur);
+}
+
+/* With AT_HANDLE_MNT_ID_UNIQUE, 1, the number of the mount has eight bytes. */
+CASE(file_handle)
+{
+    struct file_handle *handle = (void *)buffer;
+
+    station();
+    for (int flags = 0; flags <= 1; flags++) {
+        long mount = 0x1111111122222222;
+        handle->handle_bytes = MAX_HANDLE_SZ;
+        SHOW(name_to_handle_at(AT_FDCWD, "/dev/shm", handle, (int *)&mount, flags));
+        SHOW(mount);
+        SHOW(handle->handle_bytes);
+    }
+}
+
+CASE(buffer_that_ends_early)
+{
+    char *pages = memory(2 * PAGE, MAP_PRIVATE);
+
+    NEED(munmap(pages + PAGE, PAGE) == 0);
+    station();
+    SHOW(syscall(SYS_uname, pages + PAGE - 20));
+    SHOW(pages[PAGE - 20]);
+}

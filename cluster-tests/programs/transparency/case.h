@@ -1,0 +1,52 @@
+/* Small programs that each show one way in which a moved program could differ from a native one. */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <fcntl.h>
+#include <pthread.h>
+#include <signal.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/resource.h>
+#include <sys/syscall.h>
+#include <sys/wait.h>
+#include <time.h>
+#include <unistd.h>
+
+struct test_case {
+    const char *name;
+    void (*play)(void);
+};
+
+/* Defines a case; the linker lists all of them in one section. */
+#define CASE(name)                                                                                                     \
+    static void name(void);                                                                                            \
+    static const struct test_case case_##name __attribute__((used, section("cases"), aligned(16))) = {#name, name};    \
+    static void name(void)
+
+/* Ends the program with status 1 unless the condition holds. */
+#define NEED(condition) need(!!(condition), #condition)
+
+/* Prints a value, which must be the same as in a native run. */
+#define SHOW(value) printf("%s = %ld\n", #value, (long)(value))
+
+/* Runs the statement behind it at a guest, at another guest, and at home again. */
+#define EVERYWHERE for (int stop = 0; stop < 3 && (station(), 1); stop++)
+
+enum { PAGE = 4096, MIB = 1 << 20, READ_WRITE = PROT_READ | PROT_WRITE };
+
+void need(int condition, const char *text);
+
+/* Waits while the test moves the program to its next place. */
+void station(void);
+
+/* Anonymous memory. */
+char *memory(size_t bytes, int flags);
+
+/* Waits for a child, which must end with status 0. */
+void reap(pid_t child);
+
+/* What a file has; valid until the next call. */
+const char *content(const char *path);

@@ -1,0 +1,192 @@
+/* Mappings, what is said about them, and what /proc tells of them. */
+#include "case.h"
+
+CASE(file_that_others_write)
+{
+    int file = open("news", O_WRONLY | O_CREAT | O_TRUNC, 0600), go[2];
+    volatile char *mapped;
+    pid_t writer;
+    char byte;
+
+    NEED(write(file, "a", 1) == 1 && close(file) == 0 && pipe(go) == 0);
+    if ((writer = fork()) == 0)
+        _exit(read(go[0], &byte, 1) != 1 || write(open("news", O_WRONLY), "b", 1) != 1);
+    mapped = mmap(NULL, 1, PROT_READ, MAP_SHARED, open("news", O_RDONLY), 0);
+    station();
+    NEED(*mapped == 'a' && write(go[1], "", 1) == 1);
+    reap(writer);
+    NEED(*mapped == 'b');
+}
+
+CASE(own_memory_as_a_file)
+{
+    static volatile char cell = 'a';
+
+    station();
+    NEED(pwrite(open("/proc/self/mem", O_RDWR), "b", 1, (off_t)&cell) == 1 && cell == 'b');
+}
+
+/* A kernel without mseal(2) must say so, too. */
+CASE(sealed_memory)
+{
+    char *page = memory(PAGE, MAP_PRIVATE);
+
+    station();
+    SHOW(syscall(462, page, PAGE, 0));
+    SHOW(munmap(page, PAGE));
+}
+
+CASE(sparse_memory)
+{
+    size_t bytes = 200ul << 30;
+    char *sparse = memory(bytes, MAP_PRIVATE | MAP_NORESERVE);
+
+    NEED(mmap(NULL, bytes, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0) != MAP_FAILED);
+    EVERYWHERE NEED(sparse[bytes - 1]++ == stop);
+}
+
+static char *stripes(long count)
+{
+    char *pages = memory((size_t)count * PAGE, MAP_PRIVATE);
+
+    for (long i = 0; i < count; i += 2)
+        NEED(mprotect(pages + i * PAGE, PAGE, PROT_READ) == 0);
+    return pages;
+}
+
+CASE(too_many_mappings)
+{
+    stripes(60000);
+    station();
+}
+
+CASE(many_mappings)
+{
+    enum { COUNT = 29000 };
+    char *pages = stripes(COUNT);
+
+    EVERYWHERE {
+        for (long i = 1; i < COUNT; i += 200) {
+            NEED(pages[i * PAGE]++ == stop);
+            NEED(syscall(SYS_getrandom, pages + (i - 1) * PAGE, 1, 0) == -1);
+        }
+    }
+}
+
+/* MADV_GUARD_INSTALL, where the kernel has it. */
+CASE(guard_pages)
+{
+    char *pages = memory(3 * PAGE, MAP_PRIVATE);
+
+    SHOW(madvise(pages + PAGE, PAGE, 102));
+    EVERYWHERE SHOW(syscall(SYS_getrandom, pages + PAGE, 1, 0));
+}
+
+CASE(advice_and_copies_at_fork)
+{
+    char *wiped = memory(PAGE, MAP_PRIVATE), *missing = memory(PAGE, MAP_PRIVATE), *copied = memory(PAGE, MAP_PRIVATE);
+    pid_t child;
+
+    *wiped = *copied = 1;
+    NEED(madvise(wiped, PAGE, MADV_WIPEONFORK) == 0 && madvise(missing, PAGE, MADV_DONTFORK) == 0);
+    EVERYWHERE {
+        if ((child = fork()) == 0)
+            _exit(*wiped != 0 || (*copied)++ != 1 || msync(missing, PAGE, MS_ASYNC) == 0);
+        reap(child);
+        NEED(*wiped == 1 && *copied == 1);
+    }
+}
+
+/* The kernel refuses to drop pages that are locked. */
+CASE(locked_memory)
+{
+    char *page = memory(PAGE, MAP_PRIVATE);
+
+    NEED(mlock(page, PAGE) == 0);
+    EVERYWHERE NEED(madvise(page, PAGE, MADV_DONTNEED) == -1 && errno == EINVAL);
+}
+
+CASE(limit_on_locked_memory)
+{
+    struct rlimit little = {16 * PAGE, 16 * PAGE};
+    char *pages = memory(MIB, MAP_PRIVATE);
+
+    NEED(setrlimit(RLIMIT_MEMLOCK, &little) == 0);
+    EVERYWHERE NEED(mlock(pages, MIB) == -1 && mlock(pages, 16 * PAGE) == 0);
+}
+
+static void *read_all(void *file)
+{
+    long sum = 0;
+
+    for (int at = 0; at < MIB; at += PAGE)
+        sum += ((char *)file)[at];
+    return (void *)sum;
+}
+
+/* A page cannot be put in place while the kernel waits to report a fork. */
+CASE(forks_while_pages_come)
+{
+    station();
+    for (int round = 0; round < 20; round++) {
+        char *file = mmap(NULL, MIB, PROT_READ, MAP_PRIVATE, open("/usr/bin/bash", O_RDONLY), 0);
+        pthread_t reader;
+        void *sum;
+        pid_t child;
+
+        NEED(pthread_create(&reader, NULL, read_all, file) == 0);
+        if ((child = fork()) == 0)
+            _exit(0);
+        reap(child);
+        NEED(pthread_join(reader, &sum) == 0);
+        SHOW(sum);
+    }
+}
+
+/* The C library looks for the first stack in /proc/self/maps; the test gives it a large environment. */
+CASE(bounds_of_the_stack)
+{
+    pthread_attr_t attributes;
+    size_t bytes;
+    void *start;
+
+    EVERYWHERE {
+        NEED(pthread_getattr_np(pthread_self(), &attributes) == 0 && pthread_attr_getstack(&attributes, &start, &bytes) == 0);
+        NEED((size_t)((char *)&bytes - (char *)start) < bytes);
+    }
+}
+
+CASE(list_of_mappings)
+{
+    static char before[MIB];
+    char line[64], *gone;
+
+    puts("the heap is in use");
+    strcpy(before, content("/proc/self/maps"));
+    station();
+    gone = mmap(NULL, PAGE, PROT_READ, MAP_PRIVATE, open("/usr/bin/bash", O_RDONLY), 0);
+    snprintf(line, sizeof line, "%lx-%lx r--p", (long)gone, (long)gone + PAGE);
+    NEED(strstr(content("/proc/self/maps"), line) && strstr(content("/proc/self/smaps"), "/usr/bin/bash\nSize:"));
+    NEED(munmap(gone, PAGE) == 0);
+    if (strcmp(before, content("/proc/self/maps")) != 0)
+        printf("before:\n%safter:\n%s", before, content("/proc/self/maps"));
+}
+
+CASE(resident_memory)
+{
+    enum { BYTES = 32 * MIB };
+    int kept = open("/proc/self/statm", O_RDONLY);
+    char text[128] = "";
+    const char *field;
+
+    memset(memory(BYTES, MAP_PRIVATE), 1, BYTES);
+    EVERYWHERE {
+        NEED(atol(strstr(content("/proc/self/status"), "VmRSS:") + 6) > BYTES / 1024 * 3 / 4);
+        NEED(pread(kept, text, sizeof text - 1, 0) > 0 && atol(strchr(text, ' ')) > BYTES / PAGE * 3 / 4);
+        field = content("/proc/self/stat");
+        NEED(atol(field) == getpid());
+        for (int number = 1; number < 24; number++)
+            field = strchr(field, ' ') + 1;
+        NEED(atol(field) > BYTES / PAGE * 3 / 4);
+    }
+}

@@ -1,0 +1,117 @@
+/* Shared memory that outlives its mappings, and that of System V. */
+#include "case.h"
+
+#include <sched.h>
+#include <sys/shm.h>
+
+static char *map_shared(int file)
+{
+    char *start = mmap(NULL, MIB, READ_WRITE, MAP_SHARED, file, 0);
+
+    NEED(start != MAP_FAILED);
+    return start;
+}
+
+CASE(memory_that_nobody_has_mapped)
+{
+    int file = memfd_create("case", 0);
+
+    NEED(ftruncate(file, MIB) == 0);
+    EVERYWHERE {
+        char *mapped = map_shared(file);
+        NEED(mapped[PAGE]++ == stop && munmap(mapped, MIB) == 0);
+    }
+}
+
+/* A child that stays at home shows what is there once its parent has ended. */
+static void leave_a_result(void)
+{
+    int file, end[2];
+    char *mapped, byte;
+
+    NEED(pipe(end) == 0);
+    if (fork() == 0) {
+        NEED(close(end[1]) == 0 && read(end[0], &byte, 1) == 0);
+        mapped = map_shared(shm_open("/result", O_RDWR, 0));
+        printf("'%s', '%s', '%s'\n", mapped, mapped + PAGE, mapped + MIB - 8);
+        _exit(shm_unlink("/result"));
+    }
+    file = shm_open("/result", O_RDWR | O_CREAT, 0600);
+    NEED(ftruncate(file, MIB) == 0);
+    mapped = map_shared(file);
+    strcpy(mapped, "input");
+    strcpy(mapped + PAGE, "removed");
+    station();
+    NEED(madvise(mapped + PAGE, PAGE, MADV_REMOVE) == 0);
+    strcpy(mapped + MIB - 8, "result");
+}
+
+CASE(named_memory_after_an_exit)
+{
+    leave_a_result();
+}
+
+CASE(named_memory_after_a_kill)
+{
+    leave_a_result();
+    raise(SIGKILL);
+}
+
+/* In all far more than any guest gives to a family. */
+CASE(shared_memory_is_given_back)
+{
+    char *kept = memory(PAGE, MAP_SHARED);
+
+    *kept = 1;
+    station();
+    for (int round = 0; round < 5000; round++) {
+        char *passing = memory(256 * MIB, MAP_SHARED);
+        NEED((*passing)++ == 0 && munmap(passing, 256 * MIB) == 0);
+    }
+    station();
+    NEED(*kept == 1);
+}
+
+CASE(removed_segment)
+{
+    int segment = shmget(IPC_PRIVATE, 5000, 0600), go[2], done[2];
+    volatile char *cell = shmat(segment, NULL, 0);
+    struct shmid_ds about;
+    pid_t child;
+    char byte;
+
+    NEED(shmctl(segment, IPC_RMID, NULL) == 0 && pipe(go) == 0 && pipe(done) == 0);
+    if ((child = fork()) == 0) {
+        for (close(go[1]); read(go[0], &byte, 1) == 1; NEED(write(done[1], "", 1) == 1))
+            cell[4999]++;
+        _exit(0);
+    }
+    EVERYWHERE NEED(write(go[1], "", 1) == 1 && read(done[0], &byte, 1) == 1 && cell[4999] == stop + 1);
+    NEED(shmctl(segment, IPC_STAT, &about) == 0 && about.shm_nattch == 2 && shmdt((void *)cell) == 0);
+    close(go[1]);
+    reap(child);
+}
+
+CASE(segment_that_others_can_attach)
+{
+    int segment = shmget(IPC_PRIVATE, PAGE, 0600);
+
+    NEED(shmat(segment, NULL, 0) != (void *)-1);
+    station();
+    NEED(shmctl(segment, IPC_RMID, NULL) == 0);
+}
+
+static int mark(void *cell)
+{
+    *(int *)cell = 1;
+    return 0;
+}
+
+CASE(child_with_the_same_memory)
+{
+    int cell = 0;
+
+    station();
+    reap(clone(mark, memory(MIB, MAP_PRIVATE) + MIB, CLONE_VM | SIGCHLD, &cell));
+    NEED(cell == 1);
+}

@@ -1,0 +1,70 @@
+//! The cases of `programs/transparency`, and what homing does for each to keep it exact.
+
+/// What becomes of a program that is told to move at each of its stations.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Course {
+    /// It goes wherever it is sent, and stays there.
+    Moves,
+    /// It leaves, and comes home by itself for this.
+    ComesHome(&'static str),
+    /// It is refused with these words.
+    Stays(&'static str),
+}
+
+use Course::{ComesHome, Moves, Stays};
+
+pub(crate) const ALL: &[(&str, Course)] = &[
+    // calls.c
+    ("socket_filter", ComesHome("setsockopt")),
+    ("queue_notifies_a_thread", ComesHome("mq_notify")),
+    ("list_of_interfaces", ComesHome("ioctl")),
+    ("ethtool", ComesHome("ioctl")),
+    ("command_that_lies_about_its_size", ComesHome("ioctl")),
+    ("zero_copy", ComesHome("sendto")),
+    ("large_reads_of_devices", Moves),
+    ("wait_for_a_whole_message", ComesHome("recvmsg")),
+    ("large_write_through_a_hop", Moves),
+    ("large_datagram_sent", ComesHome("a write of more than 256 KiB that must stay whole")),
+    ("large_datagram_received", ComesHome("recvfrom")),
+    ("direct_vectors", Moves),
+    ("long_poll", Moves),
+    ("file_handle", Moves),
+    ("buffer_that_ends_early", ComesHome("uname")),
+    // memory.c
+    ("file_that_others_write", ComesHome("a mapped file that others write")),
+    ("own_memory_as_a_file", ComesHome("/proc/self/mem")),
+    ("sealed_memory", ComesHome("mseal")),
+    ("sparse_memory", Moves),
+    ("many_mappings", Moves),
+    ("too_many_mappings", Stays("no more than 30,000")),
+    ("guard_pages", Moves),
+    ("advice_and_copies_at_fork", Moves),
+    ("locked_memory", Moves),
+    ("limit_on_locked_memory", Moves),
+    ("forks_while_pages_come", Moves),
+    ("bounds_of_the_stack", Moves),
+    ("list_of_mappings", Moves),
+    ("resident_memory", Moves),
+    // sharing.c
+    ("memory_that_nobody_has_mapped", Moves),
+    ("named_memory_after_an_exit", Moves),
+    ("named_memory_after_a_kill", Moves),
+    ("shared_memory_is_given_back", Moves),
+    ("removed_segment", Moves),
+    ("segment_that_others_can_attach", Stays("others can attach")),
+    ("child_with_the_same_memory", ComesHome("clone with CLONE_VM")),
+    // process.c
+    ("first_thread_ends", ComesHome("the end of its first thread")),
+    ("own_process_numbers", Stays("first process of a container")),
+    ("limit_on_addresses", Moves),
+    ("limit_on_processor_time", Stays("ulimit -t")),
+    ("large_stack", Moves),
+    ("affinity_and_policy", Moves),
+    ("name_of_a_thread", Moves),
+    ("pending_signals", Moves),
+    ("masks_that_change_at_a_move", Moves),
+    ("own_processor_time", Moves),
+    ("processor_time_never_steps_back", Moves),
+    ("time_of_children", Moves),
+    ("permitted_registers", Moves),
+];

@@ -1,0 +1,47 @@
+//! Cases for which something must be special about the nodes.
+
+use std::io::Write;
+
+use cluster_tests::lab::{Program, User};
+use cluster_tests::support::{PATIENCE, migrate, restart, try_to_migrate, wait_for};
+
+use super::cases::Course;
+use super::{PROGRAM, compare, lab};
+
+pub(crate) fn private_file() {
+    let lab = lab();
+    let server =
+        lab.node(1).exec(&Program::new(PROGRAM).args(&["serve_private_file"]).user(User::Root)).unwrap();
+    server.wait_for_output(PATIENCE, |output| output == b"mounted\n").unwrap();
+    let reason = "a mapped file that root may not read";
+    compare(&lab, "private_file_mapped_at_home", Course::Stays(reason));
+    compare(&lab, "private_file_mapped_away", Course::ComesHome(reason));
+}
+
+/// The setting belongs to the PID namespace of a node. Kernels before 6.3 do not have it.
+pub(crate) fn memfd_noexec() {
+    let lab = lab();
+    for node in lab.nodes() {
+        node.run(&["sysctl", "--ignore", "vm.memfd_noexec=1"]).unwrap();
+    }
+    compare(&lab, "memory_that_nobody_has_mapped", Course::Moves);
+}
+
+/// A sleep that began anew with each of them would never end.
+pub(crate) fn failed_returns() {
+    let lab = lab();
+    restart(&lab, 2..=2, &[], &[("HOMING_FAIL", "pages:damage 1")]);
+    let mut running = lab.node(1).exec(&Program::new(PROGRAM).args(&["long_sleep"])).unwrap();
+    running.wait_for_output(PATIENCE, |output| !output.is_empty()).unwrap();
+    migrate(&lab, running.pid(), "n2");
+    writeln!(running.stdin().unwrap()).unwrap();
+    let mut failures = 0;
+    wait_for("the end of the sleep", || {
+        failures += usize::from(
+            try_to_migrate(&lab, running.pid(), "home").is_err_and(|said| said.contains("damaged")),
+        );
+        running.has_ended().unwrap()
+    });
+    assert!(failures > 0, "no return has failed");
+    assert_eq!(running.finish(PATIENCE).unwrap().code, 0);
+}
