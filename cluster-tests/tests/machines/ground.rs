@@ -58,6 +58,11 @@ fn the_first_command_works(node: &LabNode) {
         panic!("the demo has said {}", String::from_utf8_lossy(&demo.output_so_far()));
     }
     node.run(&["kill", "-INT", &demo.pid().to_string()]).unwrap();
+    let has_stopped = |said: &[u8]| String::from_utf8_lossy(said).contains(" failed; ");
+    if demo.wait_for_output(PATIENCE, has_stopped).is_err() {
+        panic!("the demo goes on: {}", String::from_utf8_lossy(&demo.output_so_far()));
+    }
     let finished = demo.finish(PATIENCE).unwrap();
+    println!("{}", finished.text());
     assert!(finished.code == 0 && finished.text().contains(" 0 failed"), "{}", finished.text());
 }

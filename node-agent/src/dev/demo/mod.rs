@@ -123,9 +123,11 @@ async fn travel(
     let mut route = (2..=nodes).map(|number| Target::Node(node_name(number))).chain([Target::Home]).cycle();
     loop {
         let stopped = tokio::select! {
-            () = sleep_until(next) => false,
+            // After a slow move both are ready, and the user does not want one more.
+            biased;
             // A sender that is gone wants nothing any more.
             _ = stop.wait_for(|&stop| stop) => true,
+            () = sleep_until(next) => false,
         };
         next = Instant::now() + MOVE_EVERY;
         let target = if stopped { None } else { route.next() };
