@@ -73,7 +73,7 @@ impl Times {
     }
 }
 
-fn call(program: &mut Measured, kind: Kind, count: u32) -> Result<Timed> {
+pub(crate) fn call(program: &mut Measured, kind: Kind, count: u32) -> Result<Timed> {
     let answer = program.ask(&format!("{} {count}", kind.name))?;
     let [total, p50, p99] = answer[..] else { return Err("three numbers were expected".into()) };
     Ok(Timed { mean_us: total / f64::from(count) / 1e3, p50_us: p50 / 1e3, p99_us: p99 / 1e3 })
@@ -81,14 +81,14 @@ fn call(program: &mut Measured, kind: Kind, count: u32) -> Result<Timed> {
 
 /// A kind of call that the program knows.
 #[derive(Clone, Copy)]
-struct Kind {
+pub(crate) struct Kind {
     name: &'static str,
-    what: &'static str,
-    count: u32,
+    pub(crate) what: &'static str,
+    pub(crate) count: u32,
     bytes: u32,
 }
 
-const KINDS: [Kind; 4] = [
+pub(crate) const KINDS: [Kind; 4] = [
     Kind { name: "getppid", what: "getppid", count: 10_000, bytes: 0 },
     Kind { name: "read64", what: "read of 64 KiB from a file", count: 2_000, bytes: 64 << 10 },
     Kind { name: "pipe", what: "a byte into a pipe and out of it, two calls", count: 2_000, bytes: 0 },
@@ -98,5 +98,5 @@ const KINDS: [Kind; 4] = [
 /// At home, where it is a thousand times faster.
 const PLAIN: Kind = Kind { name: "getppid", what: "", count: 200_000, bytes: 0 };
 
-const FILE: &str = "/tmp/data";
-const FILE_BYTES: usize = 16 << 20;
+pub(crate) const FILE: &str = "/tmp/data";
+pub(crate) const FILE_BYTES: usize = 16 << 20;

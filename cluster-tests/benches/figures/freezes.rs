@@ -70,7 +70,7 @@ impl Leg {
     }
 }
 
-const LEGS: [(&str, &str); 3] = [("home -> B", "n2"), ("B -> C", "n3"), ("C -> home", "home")];
+pub(crate) const LEGS: [(&str, &str); 3] = [("home -> B", "n2"), ("B -> C", "n3"), ("C -> home", "home")];
 
 /// Mebibytes, and megabytes per second that are written to them.
 const HEAPS: [(usize, u32); 7] =

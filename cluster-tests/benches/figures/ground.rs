@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use cluster_tests::lab::{Ground, Lab, Program, Running, User};
 use cluster_tests::programs::BenchProgram;
+use cluster_tests::support::try_to_migrate;
 use node_agent::api::client::Client;
 use node_agent::api::{MoveRequest, Request, Response, Target};
 use tempfile::TempDir;
@@ -28,8 +29,14 @@ pub(crate) struct Bench {
 impl Bench {
     /// Makes a cluster of three nodes and puts the programs to its first one.
     pub(crate) fn new(is_quick: bool) -> Result<Bench> {
+        Bench::of(&cluster_tests::lab::homing()?, is_quick)
+    }
+
+    /// The same with any version of `homing`.
+    pub(crate) fn of(homing: &Path, is_quick: bool) -> Result<Bench> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let lab = Lab::new(Ground::Namespaces, 3)?;
+        lab.nodes().iter().for_each(|node| node.play_version(homing.to_owned()));
         lab.start_cluster()?;
         let directory = TempDir::new()?;
         for program in BenchProgram::ALL {
@@ -62,6 +69,11 @@ impl Bench {
             "ready" => Ok(measured),
             other => Err(format!("it said {other}").into()),
         }
+    }
+
+    /// Moves a program by the command line, which every version understands.
+    pub(crate) fn order(&self, measured: &Measured, to: &str) -> Result<()> {
+        Ok(try_to_migrate(&self.lab, measured.running.pid(), to)?)
     }
 
     /// Moves a program: to `n2`, `n3` or home.

@@ -2,7 +2,7 @@
 //!
 //! `cargo bench -p cluster-tests` as root measures everything in less than a quarter of an hour, `-- --quick` a part of it in
 //! about a minute. `-- --json` prints the same as one JSON object. Other words name the sections to run:
-//! `computing`, `calls`, `freezes`, `families`, `bulk`, `programs`, `failures`, `jobs`.
+//! `computing`, `calls`, `freezes`, `families`, `bulk`, `programs`, `failures`, `jobs`, `versions`.
 #![allow(clippy::cast_precision_loss, reason = "nothing here comes near 2^52")]
 
 mod bulk;
@@ -17,6 +17,7 @@ mod peers;
 mod programs;
 mod sample;
 mod table;
+mod versions;
 
 use std::env;
 use std::fs;
@@ -94,7 +95,7 @@ fn load() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 8] = [
+const SECTIONS: [(&str, Measure); 9] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("freezes", freezes::section),
@@ -103,4 +104,5 @@ const SECTIONS: [(&str, Measure); 8] = [
     ("programs", programs::section),
     ("failures", failures::section),
     ("jobs", jobs::section),
+    ("versions", versions::section),
 ];

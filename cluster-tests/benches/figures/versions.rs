@@ -1,0 +1,102 @@
+//! This build beside the `homing` that `HOMING_ANOTHER_VERSION` names: two clusters that do the same in turn.
+
+use std::path::Path;
+use std::time::Instant;
+use std::{env, fs};
+
+use cluster_tests::lab::{self, Program};
+use cluster_tests::programs::BenchProgram;
+use tempfile::TempPath;
+
+use crate::calls::{self, KINDS};
+use crate::freezes::LEGS;
+use crate::ground::{Bench, Result, warm};
+use crate::sample::Sample;
+use crate::table::{Row, Section, Unit};
+
+pub(crate) fn section(bench: &Bench) -> Result<Section> {
+    let Some(program) = env::var_os("HOMING_ANOTHER_VERSION") else {
+        return Ok(Section {
+            name: "Beside another version: HOMING_ANOTHER_VERSION names none",
+            rows: Vec::new(),
+        });
+    };
+    // Nodes see this directory.
+    let shared = TempPath::try_from_path(lab::programs()?.join("bench-another-homing"))?;
+    fs::copy(Path::new(&program), &shared)?;
+    let other = Bench::of(&shared, bench.is_quick)?;
+    let mut figures = [Figures::default(), Figures::default()];
+    for measure in [forwarded_calls, statements, moves] {
+        for round in 0..bench.pick(3, 9) {
+            for side in [round % 2, 1 - round % 2] {
+                measure([bench, &other][side], &mut figures[side])?;
+            }
+        }
+    }
+    let [Figures(ours), Figures(theirs)] = figures;
+    let rows = ours.into_iter().zip(theirs).map(|(row, other)| row.against("the other", &other.values));
+    Ok(Section { name: "Beside another version", rows: rows.collect() })
+}
+
+#[derive(Default)]
+struct Figures(Vec<Row>);
+
+impl Figures {
+    fn add(&mut self, what: &str, unit: Unit, value: f64) {
+        if self.0.iter().all(|row| row.what != what) {
+            self.0.push(Row::new(what, unit, Sample::default()));
+        }
+        self.0.iter_mut().filter(|row| row.what == what).for_each(|row| row.values.push(value));
+    }
+}
+
+fn forwarded_calls(bench: &Bench, figures: &mut Figures) -> Result<()> {
+    bench.lab.node(1).write_file(calls::FILE, &vec![b'x'; calls::FILE_BYTES])?;
+    let mut program = bench.start(BenchProgram::Calls, &[calls::FILE])?;
+    bench.order(&program, "n2")?;
+    for kind in KINDS {
+        figures.add(kind.what, Unit::Micros, calls::call(&mut program, kind, kind.count / 2)?.p50_us);
+    }
+    Ok(())
+}
+
+fn statements(bench: &Bench, figures: &mut Figures) -> Result<()> {
+    let mut python = bench.run(&Program::new("python3").args(&["-uc", TIMER]))?;
+    bench.order(&python, "n2")?;
+    for (what, statement) in STATEMENTS {
+        figures.add(what, Unit::Micros, *python.ask(statement)?.first().ok_or("a time was expected")?);
+    }
+    Ok(())
+}
+
+fn moves(bench: &Bench, figures: &mut Figures) -> Result<()> {
+    for mebibytes in [16, 256] {
+        warm(mebibytes * 3);
+        let program = bench.start(BenchProgram::Ticks, &[&mebibytes.to_string(), "0"])?;
+        for (leg, to) in LEGS {
+            let mut whole_ms = 0.0;
+            let gaps = program.gaps_while(|| {
+                let began = Instant::now();
+                bench.order(&program, to).map(|()| whole_ms = began.elapsed().as_secs_f64() * 1e3)
+            })?;
+            figures.add(&format!("freeze, {mebibytes} MiB, {leg}"), Unit::Millis, gaps.longest_ms);
+            figures.add(&format!("whole move, {mebibytes} MiB, {leg}"), Unit::Millis, whole_ms);
+        }
+    }
+    Ok(())
+}
+
+/// Prints the median time of each line that it reads, in microseconds.
+const TIMER: &str = "import os, sys, threading, time, timeit
+file, data = os.open('/tmp', os.O_TMPFILE | os.O_RDWR), bytes(1 << 20)
+print('ready')
+for line in sys.stdin: print(sorted(timeit.repeat(line, repeat=15, number=1, globals=globals()))[7] * 1e6)";
+
+const STATEMENTS: [(&str, &str); 6] = [
+    ("write of 1 MiB to a file", "os.pwrite(file, data, 0)"),
+    ("open and close", "os.close(os.open('/etc/passwd', 0))"),
+    ("a thread", "thread = threading.Thread(); thread.start(); thread.join()"),
+    ("fork and wait", "os.fork() or os._exit(0); os.wait()"),
+    ("another program", "os.system('')"),
+    ("its own processor time", "time.process_time()"),
+];
