@@ -129,7 +129,9 @@ pub fn status_value(task: &str, key: &str) -> io::Result<String> {
     parse_status(&text, key).map(str::to_owned).ok_or_else(bad)
 }
 
-pub(crate) fn parse_status<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+/// The value of a line `KEY: VALUE`, as `status` and `fdinfo` have them.
+#[must_use]
+pub fn parse_status<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':')).map(str::trim)
 }
 

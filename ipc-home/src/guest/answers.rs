@@ -67,6 +67,11 @@ impl Guest {
             Kind::Synced if is_restart(result) => self.sync(tid, task, call),
 
             Kind::Synced => self.answer(tid, task, id, Answer::Continue),
+            Kind::Forwarded { .. }
+                if call.is_open && (is_restart(result) || result == -i64::from(libc::EINTR)) =>
+            {
+                self.forward(tid, task, Waiting { is_open: false, ..call })
+            }
             Kind::Forwarded { scatter, split } => {
                 let Some(result) =
                     self.put_in_place(tid, scatter, (call.nr, &call.args), (result, file, tail))

@@ -47,7 +47,8 @@ impl Guest {
         let is_again = again.is_some_and(|again| again.is_begun);
         let (rest, moved) = again.map_or((Rest::Whole, 0), |again| (again.rest, again.moved));
         let kind = Kind::Gathering(0);
-        let call = Waiting { notification: id, nr, args, kind, file: None, is_again, rest, moved };
+        let is_open = again.is_some_and(|again| again.is_open);
+        let call = Waiting { notification: id, nr, args, kind, file: None, is_again, is_open, rest, moved };
         let next = self.dispatch(tid, task, call);
         self.stand(tid, next);
     }
@@ -86,6 +87,11 @@ impl Guest {
         if let Some(mask) = mask
             && self.has_pending(tid, mask)
         {
+            if let (true, Ok(Plan { scatter, split, .. })) = (call.is_open, gathered) {
+                // Home may have a result of it, which comes before the signal.
+                self.ask_to_settle(tid);
+                return Standing::Waiting(task, Waiting { kind: Kind::Forwarded { scatter, split }, ..call });
+            }
             // Home does not know of a signal that is here already; this call is what lets it in.
             if let Some(thread) = self.threads.get_mut(&tid) {
                 thread.deliver_under = Some(mask);
@@ -124,7 +130,7 @@ impl Guest {
                     _ => Issue::First,
                 };
                 self.ask(tid, request, image.into(), issue);
-                Standing::Waiting(task, Waiting { kind, ..call })
+                Standing::Waiting(task, Waiting { kind, is_open: false, ..call })
             }
             Err(_) if let Some(page) = missing => self.wait_for_page(tid, task, call, page),
             Err(error) if error.is_ours() && call.moved == 0 => {

@@ -75,7 +75,6 @@ pub(super) fn is_due_a_signal(outer: u32) -> bool {
 /// The signals that wait for a thread or its process, and those that it blocks.
 fn pending(outer: u32) -> Option<(u64, u64)> {
     let status = procfs::text(format!("/proc/{outer}/status")).ok()?;
-    let set =
-        |key| u64::from_str_radix(status.lines().find_map(|line| line.strip_prefix(key))?.trim(), 16).ok();
-    Some((set("SigPnd:")? | set("ShdPnd:")?, set("SigBlk:")?))
+    let set = |key| u64::from_str_radix(procfs::parse_status(&status, key)?, 16).ok();
+    Some((set("SigPnd")? | set("ShdPnd")?, set("SigBlk")?))
 }

@@ -58,10 +58,15 @@ impl Guest {
             return missing.map(Awaited::Page);
         };
         thread.in_flight = Some(InFlight { scatter, split });
+        self.ask_to_settle(tid);
+        Some(Awaited::Answer)
+    }
+
+    pub(super) fn ask_to_settle(&mut self, tid: u32) {
+        let Some(thread) = self.threads.get_mut(&tid) else { return };
         thread.seq += 1;
         let seq = thread.seq;
         self.send(tid, FromBody::Settle { seq }, Bytes::new());
-        Some(Awaited::Answer)
     }
 
     /// A thread that was stopped before the `syscall` instruction of such a call stands in the call again: only so do its

@@ -122,6 +122,8 @@ pub(super) struct Waiting {
     pub(super) file: Option<FileClass>,
     /// A move has interrupted it.
     pub(super) is_again: bool,
+    /// It was under way at a move, and home has not heard of it since, or was only asked for its end.
+    pub(super) is_open: bool,
     /// What was left of its timeout there.
     pub(super) rest: Rest,
     /// Bytes that pieces before the one under way have moved.
