@@ -132,6 +132,19 @@ CASE(large_write_through_a_hop)
     SHOW(total);
 }
 
+/* Such a child cannot come home for it. */
+CASE(large_append_before_an_exec)
+{
+    int file = open("/tmp", O_TMPFILE | O_WRONLY | O_APPEND, 0600);
+
+    station();
+    pid_t child = vfork();
+    if (child == 0)
+        _exit(write(file, buffer, MIB) != MIB);
+    reap(child);
+    SHOW(lseek(file, 0, SEEK_END));
+}
+
 static void pass_large_datagram(int is_sent_away)
 {
     int pair[2], room = MIB, bytes = 300000;

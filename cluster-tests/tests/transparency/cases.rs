@@ -24,6 +24,7 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("large_reads_of_devices", Moves),
     ("wait_for_a_whole_message", ComesHome("recvmsg")),
     ("large_write_through_a_hop", Moves),
+    ("large_append_before_an_exec", Moves),
     ("large_datagram_sent", ComesHome("a write of more than 256 KiB that must stay whole")),
     ("large_datagram_received", ComesHome("recvfrom")),
     ("direct_vectors", Moves),

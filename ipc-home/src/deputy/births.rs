@@ -11,7 +11,7 @@ use super::{Deputy, low_half};
 
 impl Deputy {
     /// The event of a clone in progress: takes in the new task.
-    pub(super) fn born(&mut self, parent: &Thread, task: &Stopped) {
+    pub(super) fn born(&mut self, parent: &Thread, task: &Stopped, flags: u64) {
         let Ok(tid) = task.event_message().map(low_half) else { return };
         let is_process = fs::metadata(format!("/proc/{}/task/{tid}", parent.pid)).is_err();
         let pid = if is_process { tid } else { parent.pid };
@@ -26,6 +26,7 @@ impl Deputy {
                 anchored: home.anchored.clone(),
                 // Nothing of what its parent is to give back was inherited.
                 freeing: Freeing::of(UnusedMemory::default()),
+                borrows_memory: flags & CLONE_VFORK != 0,
             };
             self.processes.insert(tid, copy);
         } else if let Some(home) = self.processes.get_mut(&pid) {
@@ -38,6 +39,12 @@ impl Deputy {
             child.state = Shadow::Parked(Running::attached(tid).stopped());
         }
         self.threads.insert(tid, child);
+    }
+
+    pub(super) fn can_come_home(&self, pid: u32) -> bool {
+        self.is_guest_recent
+            && !self.is_confined()
+            && self.processes.get(&pid).is_some_and(|home| !home.borrows_memory)
     }
 
     /// Whether one more thread of this process would have no call buffer.
@@ -66,3 +73,4 @@ pub(super) fn birth_flags(flags: u64) -> u64 {
 }
 
 const CLONE_THREAD: u64 = libc::CLONE_THREAD as u64;
+const CLONE_VFORK: u64 = libc::CLONE_VFORK as u64;

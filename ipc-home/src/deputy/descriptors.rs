@@ -47,7 +47,7 @@ pub(super) fn may_cut_a_record(pid: u32, request: &Request) -> bool {
 /// How a descriptor was opened.
 pub(super) fn flags(pid: u32, fd: u64) -> Option<i32> {
     let text = procfs::text(format!("/proc/{pid}/fdinfo/{fd}")).ok()?;
-    i32::from_str_radix(text.lines().find_map(|line| line.strip_prefix("flags:"))?.trim(), 8).ok()
+    i32::from_str_radix(procfs::parse_status(&text, "flags")?, 8).ok()
 }
 
 /// Devices that fill any buffer without waiting: zero, full, random and urandom.

@@ -144,7 +144,7 @@ impl Deputy {
     ) -> Shadow {
         match event {
             Event::Signal(_) => self.hide_from(&task, signal, &call, thread.pid),
-            Event::Clone | Event::Fork | Event::Vfork => self.born(thread, &task),
+            Event::Clone | Event::Fork | Event::Vfork => self.born(thread, &task, call.first),
             _ => {}
         }
         match task.resume(Resume::Cont, signal) {

@@ -52,7 +52,7 @@ impl Deputy {
                 Ok(thread.park(task))
             }
             Work::Call { seq, request, .. }
-                if self.is_guest_recent && !self.is_confined() && may_cut_a_record(thread.pid, &request) =>
+                if may_cut_a_record(thread.pid, &request) && self.can_come_home(thread.pid) =>
             {
                 self.come_home(thread, tid, seq);
                 Ok(thread.park(task))
@@ -89,7 +89,7 @@ impl Deputy {
             }
             Work::Birth { seq, flags, exit_signal } => {
                 let args = [birth_flags(flags) | u64::from(exit_signal), 0, 0, 0, 0, 0];
-                let call = Call::plain(seq, number(libc::SYS_clone), args[0]);
+                let call = Call::plain(seq, number(libc::SYS_clone), flags);
                 self.run(thread, task, libc::SYS_clone, args, call)
             }
             Work::ThreadExit(status) => self.exit(task, libc::SYS_exit, status),

@@ -128,6 +128,7 @@ impl Deputy {
                 slots: Slots::given(slot_number(shadows.len())),
                 anchored: BTreeSet::new(),
                 freeing: Freeing::of(unused),
+                borrows_memory: false,
             },
         );
         for (slot, ShadowThread { tid, task }) in shadows.into_iter().enumerate() {

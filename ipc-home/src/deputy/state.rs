@@ -28,6 +28,8 @@ pub struct Home {
     pub anchored: BTreeSet<u64>,
     /// Memory that its body has taken along.
     pub(super) freeing: Freeing,
+    /// Its body is a child of `vfork` without a program of its own, which cannot come home.
+    pub(super) borrows_memory: bool,
 }
 
 /// Where a shadow thread stands.
