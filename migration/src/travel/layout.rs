@@ -123,7 +123,9 @@ fn classify(map: &MapLine, flags: &HashMap<u64, Vec<String>>, side: &Side, ties:
         Side::Guest { .. } => has("um"),
     };
     let backing = if let Some((memory, offset)) = memory {
-        Backing::Shared { memory, offset, writes: has("sh") }
+        // What a running program has just mapped is not among the flags yet.
+        let writes = has("sh") || map.protection & libc::PROT_WRITE.unsigned_abs() != 0;
+        Backing::Shared { memory, offset, writes }
     } else if from_home {
         Backing::Home
     } else if has("gd") {
