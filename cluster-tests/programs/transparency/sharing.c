@@ -23,6 +23,33 @@ CASE(memory_that_nobody_has_mapped)
     }
 }
 
+static void *replace_mappings(void *is_over)
+{
+    char *ring[64] = {NULL};
+
+    for (int at = 0; !*(_Atomic int *)is_over; at = (at + 1) % 64) {
+        NEED(ring[at] == NULL || munmap(ring[at], PAGE) == 0);
+        *(ring[at] = memory(PAGE, MAP_SHARED)) = 1;
+        usleep(5000);
+    }
+    return NULL;
+}
+
+CASE(memory_that_is_unmapped_on_its_way)
+{
+    _Atomic int is_over = 0;
+    pthread_t mapper;
+
+    NEED(pthread_create(&mapper, NULL, replace_mappings, &is_over) == 0);
+    /* Until the first ones are replaced. */
+    usleep(400000);
+    station();
+    is_over = 1;
+    NEED(pthread_join(mapper, NULL) == 0);
+    station();
+    station();
+}
+
 /* A child that stays at home shows what is there once its parent has ended. */
 static void leave_a_result(void)
 {

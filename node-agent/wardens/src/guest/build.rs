@@ -99,6 +99,7 @@ impl GuestWarden {
             filter: filter_of_bodies(),
             vessels: HashMap::new(),
             receiver: Receiver::Vessel,
+            is_from_home: pages_from.is_none(),
         });
         Ok(())
     }
@@ -183,6 +184,7 @@ impl GuestWarden {
         }
         // Those that ended after their memory had begun to travel.
         family.vessels.drain().for_each(|(_, vessel)| vessel.end());
+        family.forget_what_stayed(image)?;
         self.stage = Stage::Living(family);
         self.open_fetches().await?;
         self.effects();

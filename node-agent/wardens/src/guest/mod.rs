@@ -103,6 +103,8 @@ struct Family {
     vessels: HashMap<u32, Vessel>,
     /// Whose place the memory takes that is sent from here.
     receiver: Receiver,
+    /// Not from another guest.
+    is_from_home: bool,
 }
 
 struct GuestWarden {

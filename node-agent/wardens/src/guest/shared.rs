@@ -4,6 +4,7 @@ use std::io;
 
 use bytes::Bytes;
 use migration::back::staging::Piece;
+use migration::travel::image::{Backing, FamilyImage};
 use migration::travel::shared;
 
 use super::{Family, GuestWarden, Stage};
@@ -43,6 +44,21 @@ impl Family {
         gone.into_iter().try_for_each(|part| shared::free(all.file(), part))?;
         let staged = Some(vec![Piece { start: 0, end: bytes, at: place.start }]);
         Ok(Target { memory: all.file().try_clone()?, uffd: None, staged })
+    }
+
+    /// What was unmapped after it had begun to travel from home has stayed there. Home would not take it back, and whoever
+    /// maps it again must not find this copy.
+    pub(super) fn forget_what_stayed(&self, image: &FamilyImage) -> Result<(), String> {
+        let vmas = || image.processes.iter().flat_map(|process| &process.layout.vmas);
+        let is_mapped = |number| {
+            vmas().any(|vma| matches!(vma.backing, Backing::Shared { memory, .. } if memory == number))
+        };
+        let all = self.init.shared();
+        let mut stayed = all.numbers().into_iter().filter(|number| self.is_from_home && !is_mapped(*number));
+        stayed
+            .all(|number| all.release(number))
+            .then_some(())
+            .ok_or_else(|| "shared memory cannot be freed".to_owned())
     }
 
     fn stretch(&self, memory: u64, from: u64) -> io::Result<Option<Stretch>> {
