@@ -92,6 +92,10 @@ impl HomeWarden {
         self.foothold = None;
         self.leases = Leases::default();
         self.openings = Openings::default();
+        if let Some(bulk) = &self.bulk {
+            // To the next warden this one must not look like a stranger who has the shared memory open.
+            bulk.expect(self.transfers + 1);
+        }
         self.staging.clear();
         self.gone.clear();
         self.lines.end();
