@@ -17,6 +17,8 @@ pub enum Channel {
     Pages = 4,
     /// What the cluster agrees on: from server to server, and between servers and those that follow.
     Cluster = 5,
+    /// One connection of programs, from relay to relay.
+    Ports = 6,
 }
 
 /// A first byte that names no channel.
@@ -27,7 +29,7 @@ pub struct UnknownChannel(pub u8);
 impl Channel {
     /// Every channel, in the order of their numbers.
     pub const ALL: &[Channel] =
-        &[Channel::Agent, Channel::Calls, Channel::Control, Channel::Pages, Channel::Cluster];
+        &[Channel::Agent, Channel::Calls, Channel::Control, Channel::Pages, Channel::Cluster, Channel::Ports];
 }
 
 impl From<Channel> for u8 {
@@ -52,6 +54,7 @@ impl fmt::Display for Channel {
             Channel::Control => "control",
             Channel::Pages => "pages",
             Channel::Cluster => "cluster",
+            Channel::Ports => "ports",
         })
     }
 }
@@ -63,12 +66,12 @@ mod tests {
     #[test]
     fn the_numbers_never_change() {
         let numbers: Vec<u8> = Channel::ALL.iter().map(|channel| u8::from(*channel)).collect();
-        assert_eq!(numbers, [1, 2, 3, 4, 5]);
+        assert_eq!(numbers, [1, 2, 3, 4, 5, 6]);
     }
 
     #[test]
     fn every_other_byte_is_refused() {
-        for byte in (0..=u8::MAX).filter(|byte| !(1..=5).contains(byte)) {
+        for byte in (0..=u8::MAX).filter(|byte| !(1..=6).contains(byte)) {
             assert_eq!(Channel::try_from(byte), Err(UnknownChannel(byte)));
         }
     }

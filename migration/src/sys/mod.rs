@@ -11,6 +11,7 @@ pub mod fds;
 pub mod kcmp;
 pub mod kernel;
 pub mod lease;
+pub mod messages;
 pub mod namespaces;
 pub mod openings;
 pub mod pagemap;

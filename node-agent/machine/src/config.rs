@@ -36,6 +36,12 @@ impl Dirs {
         self.run.join("wardens")
     }
 
+    /// Where the ports of all nodes have their paths.
+    #[must_use]
+    pub fn ports(&self) -> PathBuf {
+        self.run.join("port")
+    }
+
     /// Which node this is.
     #[must_use]
     pub fn node_file(&self) -> PathBuf {

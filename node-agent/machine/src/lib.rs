@@ -11,3 +11,4 @@ pub mod group;
 pub mod hurry;
 pub mod interface;
 pub mod proc;
+pub mod sockets;

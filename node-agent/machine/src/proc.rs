@@ -12,7 +12,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 mod accounts;
 
-pub use accounts::{groups_here, home_directory, is_in_group, user_id, user_name};
+pub use accounts::{groups_here, home_directory, is_in_group, user_id, user_name, user_names};
 
 /// A process at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -22,14 +22,23 @@ pub enum Profile {
     Latency,
     /// Memory pages: a full link, with a bounded queue in front of it so that others still get through.
     Bulk,
+    /// Connections of programs, any of which may go unread for good.
+    Relay,
 }
 
 impl Profile {
+    pub(super) fn limits(self) -> Limits {
+        match self {
+            Profile::Latency | Profile::Bulk => Limits::WARDEN,
+            Profile::Relay => Limits::RELAY,
+        }
+    }
+
     /// How long what this side sends may queue on the way.
     fn queue_target(self) -> Duration {
         match self {
             Profile::Latency => LATENCY_QUEUE_TARGET,
-            Profile::Bulk => BULK_QUEUE_TARGET,
+            Profile::Bulk | Profile::Relay => BULK_QUEUE_TARGET,
         }
     }
 }
@@ -81,6 +90,13 @@ impl Limits {
         connection_bytes: VarInt::from_u32(16 * 1024 * 1024),
     };
 
+    /// The connection has room for the full streams of both sides, so that those which nobody reads hold up no other.
+    const RELAY: Limits = Limits {
+        streams: VarInt::from_u32(4_000),
+        stream_bytes: VarInt::from_u32(512 * 1024),
+        connection_bytes: VarInt::from_u32(u32::MAX),
+    };
+
     /// Requests of agents, and joiners, who are strangers.
     pub(super) const AGENT: Limits = Limits {
         streams: VarInt::from_u32(1_024),
@@ -130,7 +146,7 @@ fn transport(profile: Profile, limits: Limits, pulse: Pulse) -> TransportConfig 
     acks.max_ack_delay(Some(ACK_DELAY_MAX));
     acks.ack_eliciting_threshold(match profile {
         Profile::Latency => VarInt::from_u32(1),
-        Profile::Bulk => BULK_ACK_THRESHOLD,
+        Profile::Bulk | Profile::Relay => BULK_ACK_THRESHOLD,
     });
     let idle = IdleTimeout::try_from(pulse.silence_max).unwrap_or(VarInt::MAX.into());
 

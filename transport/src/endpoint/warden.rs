@@ -9,7 +9,7 @@ use quinn::Endpoint;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::{Mutex, mpsc};
 
-use super::config::{self, Limits, Options};
+use super::config::{self, Options};
 use super::connection::{Connection, Peer};
 use super::dial::{self, dial};
 use super::listener::{ACCEPTED_MAX, Destination, Listener, Refusal, Route};
@@ -66,7 +66,7 @@ impl WardenEndpoint {
         let credentials = Credentials { chain: vec![key.certificate()], key: key.private_key() };
         let offers = options.versions.offers(&[Protocol::Warden]);
         let tls = tls::server(credentials, allowed.clone(), offers)?;
-        let server = config::server(tls, options.profile, Limits::WARDEN, options.pulse)?;
+        let server = config::server(tls, options.profile, options.profile.limits(), options.pulse)?;
 
         // The key is random, so wardens that start together try different ports first.
         let [high, low, ..] = key.hash().0;
@@ -190,7 +190,8 @@ impl WardenEndpoint {
             Credentials { chain: vec![self.certificate.clone()], key: self.private_key.clone_key() };
         let offers = self.options.versions.offers(&[Protocol::Warden]);
         let tls = tls::client(Some(credentials), Arc::new(ExactKeys::new([key])), offers)?;
-        let client = config::client(tls, self.options.profile, Limits::WARDEN, self.options.pulse)?;
+        let client =
+            config::client(tls, self.options.profile, self.options.profile.limits(), self.options.pulse)?;
         let (connection, version) = dial(&self.endpoint, client, addr, &self.options.versions).await?;
         Ok(Connection::new(connection, Peer::Warden(key), version))
     }

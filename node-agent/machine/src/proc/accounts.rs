@@ -17,7 +17,9 @@ pub fn user_name(uid: u32) -> String {
     names.get(&uid).cloned().unwrap_or_else(|| uid.to_string())
 }
 
-fn user_names() -> HashMap<u32, String> {
+/// All users of `/etc/passwd`.
+#[must_use]
+pub fn user_names() -> HashMap<u32, String> {
     let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let users = passwd.lines().filter_map(|line| {
         let mut fields = line.split(':');

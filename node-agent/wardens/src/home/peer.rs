@@ -71,7 +71,7 @@ impl HomeWarden {
                         serve_calls(line, (sender, receiver), kept.stream(), events.clone());
                     }
                     Channel::Pages => serve_fetches((sender, receiver), kept.stream(), events.clone()),
-                    Channel::Agent | Channel::Control | Channel::Cluster => {}
+                    Channel::Agent | Channel::Control | Channel::Cluster | Channel::Ports => {}
                 }
             }
         });

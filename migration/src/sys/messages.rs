@@ -1,0 +1,98 @@
+//! Reading from a Unix socket, with all that can come along.
+//!
+//! The credentials of a sender in another PID namespace have the pid 0, for which rustix has no value.
+
+use std::io::{self, IoSliceMut};
+use std::mem;
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+
+use super::check;
+
+/// What one `recvmsg` has brought.
+#[derive(Debug)]
+pub struct Received {
+    /// How many bytes are in the buffer.
+    pub bytes: usize,
+    /// The descriptors that were sent along, close-on-exec.
+    pub descriptors: Vec<OwnedFd>,
+    /// Who has sent it, if the socket has `SO_PASSCRED`.
+    pub sender: Option<libc::ucred>,
+    /// The `sun_path` of the sending socket; empty if that is not bound.
+    pub address: Vec<u8>,
+}
+
+/// Takes what is there without waiting; with `peeks` it stays there.
+///
+/// # Errors
+/// The kernel's; `EMSGSIZE` and `EMFILE` if the message or its descriptors came only in part.
+pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peeks: bool) -> io::Result<Received> {
+    let mut control = [0u64; CONTROL_BYTES / 8];
+    let mut address = [0u8; ADDRESS_BYTES as usize];
+    let mut slice = IoSliceMut::new(buffer);
+    // SAFETY: a plain C structure, for which all zeroes mean that nothing is given.
+    let mut message: libc::msghdr = unsafe { mem::zeroed() };
+    (message.msg_iov, message.msg_iovlen) = ((&raw mut slice).cast(), 1);
+    (message.msg_control, message.msg_controllen) = (control.as_mut_ptr().cast(), CONTROL_BYTES);
+    (message.msg_name, message.msg_namelen) = (address.as_mut_ptr().cast(), ADDRESS_BYTES);
+    let flags = libc::MSG_DONTWAIT | libc::MSG_CMSG_CLOEXEC | if peeks { libc::MSG_PEEK } else { 0 };
+    // SAFETY: every pointer in the header is to a local of the length beside it.
+    let count = unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut message, flags) };
+    let bytes = usize::try_from(count).map_err(|_| io::Error::last_os_error())?;
+    let path = address.get(size_of::<libc::sa_family_t>()..message.msg_namelen as usize).unwrap_or_default();
+    let mut received = Received { bytes, descriptors: Vec::new(), sender: None, address: path.to_vec() };
+    // SAFETY: the kernel has written whole control messages, each as long as its header says, and nobody else owns the
+    // descriptors in them.
+    unsafe {
+        let mut next = libc::CMSG_FIRSTHDR(&raw const message);
+        while let Some(header) = next.as_ref() {
+            let (data, length) = (libc::CMSG_DATA(next), header.cmsg_len - libc::CMSG_LEN(0) as usize);
+            let numbers =
+                (0..length / size_of::<RawFd>()).map(|at| data.cast::<RawFd>().add(at).read_unaligned());
+            let descriptors =
+                numbers.filter(|number| *number >= 0).map(|number| OwnedFd::from_raw_fd(number));
+            match (header.cmsg_level, header.cmsg_type) {
+                (libc::SOL_SOCKET, libc::SCM_RIGHTS) => received.descriptors.extend(descriptors),
+                // Whoever has given the socket away may have asked for these.
+                (libc::SOL_SOCKET, SCM_PIDFD) => descriptors.for_each(drop),
+                (libc::SOL_SOCKET, libc::SCM_CREDENTIALS) if length >= size_of::<libc::ucred>() => {
+                    received.sender = Some(data.cast::<libc::ucred>().read_unaligned());
+                }
+                _ => {}
+            }
+            next = libc::CMSG_NXTHDR(&raw const message, next);
+        }
+    }
+    match message.msg_flags {
+        flags if flags & libc::MSG_TRUNC != 0 => Err(io::Error::from_raw_os_error(libc::EMSGSIZE)),
+        flags if flags & libc::MSG_CTRUNC != 0 => Err(io::Error::from_raw_os_error(libc::EMFILE)),
+        _ => Ok(received),
+    }
+}
+
+/// The next peek begins so many bytes into what is unread, and each further one where the last has ended; with -1 all begin at
+/// the start.
+///
+/// # Errors
+/// The kernel's.
+pub fn peek_from(socket: BorrowedFd<'_>, offset: i32) -> io::Result<()> {
+    // SAFETY: the kernel reads the four bytes of the local.
+    check(i64::from(unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_PEEK_OFF,
+            (&raw const offset).cast(),
+            4,
+        )
+    }))?;
+    Ok(())
+}
+
+/// For the 253 descriptors that a message can have, credentials and a security label.
+const CONTROL_BYTES: usize = 1536;
+
+/// A `sockaddr_un` and the zero that the kernel adds to the longest path.
+const ADDRESS_BYTES: libc::socklen_t = 111;
+
+/// Of linux/socket.h.
+const SCM_PIDFD: libc::c_int = 4;

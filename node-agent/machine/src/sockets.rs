@@ -1,0 +1,153 @@
+//! The Unix sockets of this network namespace, as sock_diag(7) tells them.
+
+use std::io;
+use std::os::fd::AsFd;
+
+use rustix::net::{
+    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
+};
+
+/// One of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Socket {
+    /// What `fstat` and `/proc/PID/fd` know it by.
+    pub inode: u32,
+    /// The one at its other end, once that is accepted.
+    pub peer: Option<u32>,
+    /// The file that it, or the socket that accepted it, is bound to.
+    pub file: Option<File>,
+    /// If it listens, how many connections wait to be accepted.
+    pub backlog: Option<u32>,
+    /// So much of what it has sent is unread that `poll` does not call it writable.
+    pub is_congested: bool,
+}
+
+/// The file of a socket, by as much of its numbers as the kernel tells.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct File {
+    device: u32,
+    inode: u64,
+}
+
+impl File {
+    /// From the numbers of `stat`.
+    #[must_use]
+    pub fn new(device: u64, inode: u64) -> File {
+        File {
+            device: rustix::fs::major(device) << 20 | rustix::fs::minor(device),
+            inode: inode & u64::from(u32::MAX),
+        }
+    }
+}
+
+/// All that there are; none on a kernel without `unix_diag`.
+#[must_use]
+pub fn all() -> Vec<Socket> {
+    ask(None).unwrap_or_default()
+}
+
+/// The one at the other end of this descriptor.
+#[must_use]
+pub fn peer_of(socket: impl AsFd) -> Option<Socket> {
+    let one = |inode| ask(Some(inode)).ok()?.pop();
+    one(one(u32::try_from(rustix::fs::fstat(socket).ok()?.st_ino).ok()?)?.peer?)
+}
+
+fn ask(inode: Option<u32>) -> io::Result<Vec<Socket>> {
+    let kernel = socket_with(
+        AddressFamily::NETLINK,
+        SocketType::DGRAM,
+        SocketFlags::CLOEXEC,
+        Some(netlink::SOCK_DIAG),
+    )?;
+    let flags = if inode.is_some() { NLM_F_REQUEST } else { NLM_F_REQUEST | NLM_F_DUMP };
+    let header = [40, SOCK_DIAG_BY_FAMILY | flags << 16, 0, 0];
+    // In any state, with any cookie.
+    let request =
+        [AddressFamily::UNIX.as_raw().into(), u32::MAX, inode.unwrap_or(0), SHOWN, u32::MAX, u32::MAX];
+    let words: Vec<u8> = header.into_iter().chain(request).flat_map(u32::to_le_bytes).collect();
+    send(&kernel, &words, SendFlags::empty())?;
+    let (mut sockets, mut buffer) = (Vec::new(), vec![0; REPLY_BYTES_MAX]);
+    while inode.is_none() || sockets.is_empty() {
+        let (count, _) = recv(&kernel, &mut buffer[..], RecvFlags::empty())?;
+        for message in records(&buffer[..count]) {
+            if word(message, 1) & 0xffff != SOCK_DIAG_BY_FAMILY {
+                return Ok(sockets);
+            }
+            sockets.push(parse(message));
+        }
+    }
+    Ok(sockets)
+}
+
+/// An `nlmsghdr`, a `unix_diag_msg` and attributes.
+fn parse(message: &[u8]) -> Socket {
+    let listens = message.get(18) == Some(&TCP_LISTEN);
+    let mut socket = Socket { inode: word(message, 5), ..Socket::default() };
+    for attribute in records(message.get(32..).unwrap_or_default()) {
+        let value = |index: usize| word(attribute, 1 + index);
+        match word(attribute, 0) >> 16 {
+            UNIX_DIAG_VFS => socket.file = Some(File { inode: value(0).into(), device: value(1) }),
+            UNIX_DIAG_PEER => socket.peer = Some(value(0)).filter(|peer| *peer != 0),
+            UNIX_DIAG_RQLEN if listens => socket.backlog = Some(value(0)),
+            UNIX_DIAG_MEMINFO => {
+                socket.is_congested = value(SK_MEMINFO_WMEM_ALLOC) >= value(SK_MEMINFO_SNDBUF) / 4
+            }
+            _ => {}
+        }
+    }
+    socket
+}
+
+/// Messages and attributes alike begin with their length.
+fn records(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let length = (word(bytes, 0) & 0xffff) as usize;
+        let record = bytes.get(..length).filter(|record| !record.is_empty())?;
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some(record)
+    })
+}
+
+fn word(bytes: &[u8], index: usize) -> u32 {
+    bytes.as_chunks().0.get(index).copied().map_or(0, u32::from_le_bytes)
+}
+
+const REPLY_BYTES_MAX: usize = 32 << 10;
+
+// Of linux/netlink.h, sock_diag.h and unix_diag.h.
+const NLM_F_REQUEST: u32 = 1;
+const NLM_F_DUMP: u32 = 0x300;
+const SOCK_DIAG_BY_FAMILY: u32 = 20;
+const TCP_LISTEN: u8 = 10;
+const UNIX_DIAG_VFS: u32 = 1;
+const UNIX_DIAG_PEER: u32 = 2;
+const UNIX_DIAG_RQLEN: u32 = 4;
+const UNIX_DIAG_MEMINFO: u32 = 5;
+const SK_MEMINFO_WMEM_ALLOC: usize = 2;
+const SK_MEMINFO_SNDBUF: usize = 3;
+const SHOWN: u32 = 1 << UNIX_DIAG_VFS | 1 << UNIX_DIAG_PEER | 1 << UNIX_DIAG_RQLEN | 1 << UNIX_DIAG_MEMINFO;
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::os::unix::fs::MetadataExt;
+    use std::os::unix::net::{UnixListener, UnixStream};
+
+    use super::*;
+
+    #[test]
+    fn a_backlog_and_a_full_buffer_are_seen() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("socket");
+        let listener = UnixListener::bind(&path).unwrap();
+        let mut client = UnixStream::connect(&path).unwrap();
+        let file = path.metadata().map(|file| File::new(file.dev(), file.ino())).ok();
+        assert!(all().iter().any(|socket| socket.file == file && socket.backlog == Some(1)));
+        let (server, _) = listener.accept().unwrap();
+        assert!(!peer_of(&server).unwrap().is_congested);
+        client.set_nonblocking(true).unwrap();
+        while client.write(&[0; 4096]).is_ok() {}
+        assert!(peer_of(&server).unwrap().is_congested);
+    }
+}
