@@ -9,6 +9,7 @@
 //! | two agents | one | a stream for each question, one for what the cluster agrees on; loads and signs of life as datagrams |
 //! | two wardens | one for calls | a stream for each thread of the family, one for the handoff, one for pages that a body waits for |
 //! | | one for memory, from sockets of its own | pages, and the mappings that they belong to |
+//! | two relays | one | a stream for each connection to a port, and for each descriptor that is sent along |
 //!
 //! Memory would keep calls waiting on a connection that both share. The priority of a stream only orders what has not left
 //! yet; what has left stands in the queue in front of the link, and that is where the time goes. So each connection

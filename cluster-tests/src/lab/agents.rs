@@ -175,6 +175,12 @@ impl LabNode {
         self.homing_pids(|verb| verb == ["agent"]).first().copied()
     }
 
+    /// The node's relay, as this process numbers it; none if it does not run.
+    #[must_use]
+    pub fn relay_pid(&self) -> Option<u32> {
+        self.homing_pids(|verb| verb == ["relay"]).into_iter().min()
+    }
+
     /// The node's home wardens, as this process numbers them.
     #[must_use]
     pub fn home_wardens(&self) -> Vec<u32> {

@@ -48,6 +48,7 @@ mod moves;
 mod node;
 mod nursery;
 mod peers;
+mod ports;
 mod programs;
 pub mod protocol;
 mod report;
@@ -82,6 +83,8 @@ pub struct Agent {
     balancer: Balancer,
     /// Submitted jobs.
     jobs: Jobs,
+    /// Sockets that have the same path on every node.
+    ports: Option<ports::Ports>,
     /// What has happened.
     log: EventLog,
     /// What the others are told of this node.
@@ -138,7 +141,10 @@ impl Agent {
                 let dead = self.peers.ping(self.started.elapsed());
                 self.lose_sight(dead);
             }
-            Event::Asked { caller, request, reply } => self.on_asked(caller, request, reply),
+            Event::Asked { caller, request, reply } => {
+                self.ports.iter().for_each(|ports| ports.registrar.admit(caller.uid));
+                self.on_asked(caller, request, reply);
+            }
             Event::PeerConnected { connection, dialled } => self.on_connected(&connection, dialled),
             Event::PeerUnreachable { id, error } => self.on_unreachable(id, error),
             Event::PeerClosed { id, serial } => self.on_closed(id, serial),
@@ -185,6 +191,7 @@ impl Agent {
         self.balance(Balancer::remember_drain);
         confined::forget_ended(&self.programs.nursery.dir);
         self.ask_wardens();
+        self.look_after_ports();
         let closed = self.balance(|balancer, context| balancer.closed(context));
         let (disk_fails, events) = (self.disk_fails(), self.log.own());
         let report = self.reporter.look(&mut self.programs, &self.moves, closed, disk_fails, events);

@@ -3,6 +3,7 @@
 use cluster::queue::TaskId;
 use machine::proc;
 use policy::balance::NodeNumber;
+use ports::names::Listing;
 use serde::{Deserialize, Serialize};
 use transport::{Facts, KeyHash, ProcessId};
 use tui::model::{Closed, Flow, LoggedEvent, MoveInProgress, Process};
@@ -74,6 +75,8 @@ pub enum PeerRequest {
         /// The mark.
         mark: u64,
     },
+    /// These are my ports; answered by `Noted`. Only for those who tell that they have ports.
+    Ports(Listing),
 }
 
 /// What the other answers.
@@ -81,7 +84,7 @@ pub enum PeerRequest {
 pub enum PeerResponse {
     /// To `Hello`.
     Hello(Hello),
-    /// To `Report` and `WardenGone`.
+    /// To `Report`, `WardenGone` and `Ports`.
     Noted,
     /// To `Place`: this warden waits.
     Accepted(Accept),

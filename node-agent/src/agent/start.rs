@@ -10,6 +10,7 @@ use cluster::membership::node_number;
 use cluster::swim::{Start, Swim};
 use machine::config::{Dirs, NodeFile, Ports, read_json, write_json};
 use machine::proc;
+use ports::users::Trust;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, RwLock, mpsc};
@@ -56,6 +57,8 @@ pub struct Options {
     pub ports: Ports,
     /// Whether processes of uid 0 may move from and to this node.
     pub allow_root: bool,
+    /// Whom other nodes may speak for at its ports.
+    pub port_users: Vec<Trust>,
     /// The lease of its processes that are away, in seconds.
     pub lease_s: u32,
     /// What it does not offer to guests.
@@ -94,6 +97,7 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
         check_former_address(&endpoint, former.told(), &agent.hello()).await?;
         write_json(&options.dirs.node_file(), &node)?;
     }
+    agent.open_ports(&options);
     let nursery = Arc::clone(&agent.programs.nursery);
     tokio::spawn(async move { nursery.obstacles.keep_finding_out(&nursery.program).await });
     tokio::spawn(consensus::watch(agent.consensus.part.handle().state(), events.clone()));
@@ -169,6 +173,7 @@ pub(super) fn prepare(
         balancer: Balancer::new(me.id, options.balancing.clone(), &dirs),
         moves: Moves::default(),
         jobs,
+        ports: None,
         log: EventLog::default(),
         reporter: Reporter::new(born_unix_ms).map_err(AgentError::Sampler)?,
         started: Instant::now(),

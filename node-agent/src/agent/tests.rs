@@ -83,6 +83,7 @@ fn alpha() -> Lone {
         ports: "7750-7760".parse().unwrap(),
         allow_root: true,
         lease_s: machine::config::LEASE_S,
+        port_users: Vec::new(),
         program: "/bin/false".into(),
     };
     let node = node_at(listen);

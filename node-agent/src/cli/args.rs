@@ -11,8 +11,12 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use ipc_home::confinement::Profile;
 use machine::config::{self, Dirs, Ports};
 use migration::cpu::Level;
+use ports::relay::RELAY_VERB;
+use ports::users::Trust;
+use ports::worker::WORKER_VERB;
 
 use super::jobs::args::{AttachArgs, JobsArgs, KillArgs, LogsArgs, SomeJobs, SubmitArgs, WaitArgs};
+use super::port::args::PortVerb;
 use super::values::{self, Memory};
 use super::warden_args::WardenArgs;
 use crate::dev::keeper::DEV_KEEPER_VERB;
@@ -167,6 +171,9 @@ pub enum Verb {
     Events(EventsArgs),
     /// Be a load, to try out how programs move: compute, hold and change memory, read and write
     Testload(TestloadArgs),
+    /// Use sockets that have the same path on every node: share, serve, call, queue
+    #[command(subcommand)]
+    Port(PortVerb),
     /// Make, list or revoke join tokens
     #[command(subcommand)]
     Token(TokenVerb),
@@ -182,6 +189,15 @@ pub enum Verb {
     /// Keep one family at one node; started by an agent
     #[command(hide = true)]
     Warden(WardenArgs),
+    /// Join programs to the ports of other nodes; started by an agent
+    #[command(hide = true, name = RELAY_VERB)]
+    Relay {
+        /// As JSON
+        settings: String,
+    },
+    /// Connect and listen as one user; started by the relay
+    #[command(hide = true, name = WORKER_VERB)]
+    PortWorker,
     /// Try whether programs can leave this machine and come to it; started by an agent
     #[command(hide = true, name = TRIAL_VERB)]
     Trial,
@@ -224,12 +240,16 @@ pub struct AgentArgs {
     /// Where others reach it from now on if that is elsewhere, as behind a router that forwards its ports
     #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
     pub announce: Option<SocketAddr>,
-    /// UDP ports of this node's wardens
+    /// UDP ports of this node's wardens and of its relay
     #[arg(long, value_name = "A-B", default_value = config::WARDEN_PORTS)]
     pub ports: Ports,
     /// Let processes of uid 0 move from and to this node
     #[arg(long)]
     pub allow_root: bool,
+    /// Whom other nodes, or the one before the colon, may speak for at this node's ports: a user, FIRST-LAST, or `people`,
+    /// who are all but root and system users
+    #[arg(long, value_name = "[NODE:]USERS", value_delimiter = ',', default_value = "people")]
+    pub port_users: Vec<Trust>,
     /// For how many seconds a process of this node that is away lives on without a link to it; for 0.8 of them it
     /// computes, and nothing that it does then is seen
     #[arg(long, value_name = "SECONDS", default_value_t = config::LEASE_S, value_parser = clap::value_parser!(u32).range(1..=86_400))]

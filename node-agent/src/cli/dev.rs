@@ -216,7 +216,7 @@ async fn listen(hold: &mut Hold, mut say: impl FnMut(String)) {
 }
 
 /// Becomes true on SIGINT, SIGTERM or SIGHUP.
-fn stop_on_signals() -> Result<watch::Sender<bool>, Failure> {
+pub(super) fn stop_on_signals() -> Result<watch::Sender<bool>, Failure> {
     let (stop, _) = watch::channel(false);
     for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
         let mut signals =

@@ -32,6 +32,7 @@ mod drain;
 pub mod jobs;
 mod movement;
 mod output;
+pub mod port;
 mod run;
 mod show;
 mod table;
@@ -118,6 +119,10 @@ fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
         Verb::Ca(CaVerb::Show(args)) => wait(&common, authority::show(&common, args.json)),
         Verb::Ca(CaVerb::Rotate(args)) => wait(&common, authority::rotate(&common, &args)),
         Verb::Raft(RaftVerb::Status(args)) => wait(&common, cluster::raft_status(&common, args.json)),
+        Verb::Port(verb) => port::port(&common, verb),
+        Verb::Relay { settings } => port::relay(&settings),
+        Verb::PortWorker => ports::worker::main()
+            .map_err(|error| Failure::new(ExitCode::Failed, "cannot work for the relay", error)),
         Verb::Warden(args) => keep(&args),
         Verb::Trial => crate::trial::main(),
         Verb::NodeInit { .. } | Verb::DevKeeper { .. } | Verb::JobProgram { .. } => Ok(()),
@@ -145,6 +150,7 @@ fn serve(common: &Common, args: AgentArgs) -> Result<(), Failure> {
         announce,
         ports: args.ports,
         allow_root: args.allow_root,
+        port_users: args.port_users,
         lease_s: args.lease,
         reserve: Reserve {
             cpu_flags: args.without_cpu,

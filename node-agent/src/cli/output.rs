@@ -12,7 +12,11 @@ use super::args::{Color, Common};
 
 /// Prints data.
 pub(super) fn print(text: &str) -> Result<(), Failure> {
-    let written = std::io::stdout().write_all(text.as_bytes()).and_then(|()| std::io::stdout().flush());
+    print_bytes(text.as_bytes())
+}
+
+pub(super) fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
+    let written = std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush());
     written.map_err(|error| Failure::new(ExitCode::Failed, "cannot write to standard output", error))
 }
 

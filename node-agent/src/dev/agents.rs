@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::places::Places;
 
-/// The command line of a node's agent. Uid 0 may move: both ends of every move are this machine. If programs
+/// The command line of a node's agent. Uid 0 may move and use ports: both ends are this machine. If programs
 /// are to move by load, each node has its part of the machine's processors.
 #[must_use]
 pub(super) fn arguments(dirs: &Dirs, socket: &Path, cpus: Option<f64>) -> Vec<String> {
@@ -26,7 +26,7 @@ pub(super) fn arguments(dirs: &Dirs, socket: &Path, cpus: Option<f64>) -> Vec<St
         }
         None => vec!["--no-balance".to_owned()],
     };
-    flags.into_iter().map(str::to_owned).chain(load).collect()
+    flags.into_iter().chain(["--port-users", "people,root"]).map(str::to_owned).chain(load).collect()
 }
 
 /// The agent of the first node, which lives in this machine's own namespaces.

@@ -52,6 +52,8 @@ impl Cluster {
         remains::sweep(places).map_err(|source| ClusterError::Sweep { root: places.root(), source })?;
         let files = Files(places.clone());
         make_dir(&places.root(), 0o755)?;
+        // An agent that has served this machine before may have left its own directory there.
+        let _ = std::os::unix::fs::symlink(places.node(&node_name(1)).ports(), places.ports());
         let switch = Switch::new()?;
         let uplink = Uplink::new(&switch)?;
         let numbers: Vec<u8> = (1..=count).collect();

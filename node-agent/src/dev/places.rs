@@ -36,6 +36,12 @@ impl Places {
         self.run.join("dev")
     }
 
+    /// A link to the ports as the first node has them, where programs look for them.
+    #[must_use]
+    pub fn ports(&self) -> PathBuf {
+        Dirs { state: PathBuf::new(), run: self.run.clone() }.ports()
+    }
+
     /// Where the keeper answers.
     #[must_use]
     pub fn keeper_socket(&self) -> PathBuf {

@@ -47,7 +47,7 @@ pub(super) fn end_wardens(directory: &Path, patience: Duration) {
     listening().into_iter().for_each(end);
 }
 
-/// Removes all files, and the run directory if nothing else is in it.
+/// Ends the relay of the first node; removes all files, and the run directory if nothing else is in it.
 ///
 /// # Errors
 /// When a file cannot be removed.
@@ -56,6 +56,10 @@ pub(super) fn remove(places: &Places) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
+    listener(&ports::control::socket(&places.node(&node_name(1)).ports())).into_iter().for_each(end);
+    if places.ports().is_symlink() {
+        fs::remove_file(places.ports())?;
+    }
     let nodes = fs::read_dir(places.root()).into_iter().flatten().flatten();
     nodes.for_each(|node| group::sweep(&places.node(&node.file_name().to_string_lossy()).wardens()));
     absent_is_fine(fs::remove_dir_all(places.root()))?;

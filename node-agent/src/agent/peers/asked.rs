@@ -38,6 +38,12 @@ impl Agent {
                 self.peers.entry(id).heard(report.bounded(), unix_ms());
                 PeerResponse::Noted
             }
+            PeerRequest::Ports(listing) => {
+                if let Some(ports) = &self.ports {
+                    ports.registrar.hear(id, listing);
+                }
+                PeerResponse::Noted
+            }
             PeerRequest::WardenGone { process, key } => {
                 self.on_peer_warden_gone(id, process, key);
                 PeerResponse::Noted

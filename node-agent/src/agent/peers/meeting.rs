@@ -14,6 +14,7 @@ use super::{DialError, Peer, REMOVED, ask, facts};
 use crate::agent::identity::Presence;
 use crate::agent::jobs::Jobs;
 use crate::agent::log::About;
+use crate::agent::ports::HAS_PORTS;
 use crate::agent::protocol::{Hello, PeerRequest, PeerResponse};
 use crate::agent::{Agent, Event};
 use crate::members::Member;
@@ -75,7 +76,7 @@ impl Agent {
     /// What others may ask about this node.
     pub(in crate::agent) fn own_facts(&self) -> Facts {
         let facts = self.node.presence.tell(Facts::default());
-        facts.with(ADDRESSES, &self.node.reach.others()).with(ECHOES, &true)
+        facts.with(ADDRESSES, &self.node.reach.others()).with(ECHOES, &true).with(HAS_PORTS, &true)
     }
 
     pub(in crate::agent) fn on_hello(&mut self, id: NodeId, hello: Hello) {

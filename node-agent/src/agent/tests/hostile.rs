@@ -71,6 +71,7 @@ impl Attacked {
             ports: "7750-7760".parse().unwrap(),
             allow_root: false,
             lease_s: machine::config::LEASE_S,
+            port_users: Vec::new(),
             program: "/bin/false".into(),
         };
         let serving = tokio::spawn(serve(options));

@@ -1,0 +1,214 @@
+//! Messages, rights and calls over the ports of homing; `docs/ports.md` has the format.
+//!
+//! ```no_run
+//! let reply = homing_port::Port::to("alpha/clock")?.call(b"", &[])?;
+//! # std::io::Result::Ok(())
+//! ```
+#![forbid(unsafe_code)]
+
+use std::fs::{self, File};
+use std::io::{self, IoSlice, IoSliceMut, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::{FileExt, FileTypeExt};
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, memfd_create};
+use rustix::io::retry_on_intr;
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{
+    self, AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags,
+    SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType,
+};
+
+/// One end of a connection: a right to send to the other one. All errors are the kernel's, but for those that are named.
+#[derive(Debug)]
+pub struct Port(pub OwnedFd);
+
+/// The right to accept connections.
+#[derive(Debug)]
+pub struct Listener(pub OwnedFd);
+
+/// What is received.
+#[derive(Debug)]
+pub struct Message {
+    /// As it was sent.
+    pub body: Vec<u8>,
+    /// The descriptors that were sent along.
+    pub rights: Vec<OwnedFd>,
+}
+
+/// Listens at `name` in the directory of this user.
+pub fn serve(name: &str) -> io::Result<Listener> {
+    Listener::at(&root().join(user_link(rustix::process::geteuid().as_raw())).join(name))
+}
+
+/// Two ends without a name, to be given away.
+pub fn link() -> io::Result<(Port, Port)> {
+    let (one, other) =
+        net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+    Ok((Port(one), Port(other)))
+}
+
+impl Port {
+    /// Connects to `HOME/NAME`, or to an absolute path.
+    pub fn to(name: impl AsRef<Path>) -> io::Result<Port> {
+        let (socket, address) = (socket()?, SocketAddrUnix::new(root().join(name))?);
+        retry_on_intr(|| net::connect(&socket, &address))?;
+        Ok(Port(socket))
+    }
+
+    /// Sends a request and waits for its reply; `UnexpectedEof` if the server closes without one.
+    pub fn call(&self, body: &[u8], rights: &[BorrowedFd<'_>]) -> io::Result<Message> {
+        self.send(body, rights)?;
+        self.reply()
+    }
+
+    /// The second half of [`Port::call`].
+    pub fn reply(&self) -> io::Result<Message> {
+        self.recv()?.ok_or_else(|| {
+            io::Error::new(io::ErrorKind::UnexpectedEof, "the server has closed without a reply")
+        })
+    }
+
+    /// Sends one message. Whoever gives a right away closes his own copy.
+    pub fn send(&self, body: &[u8], rights: &[BorrowedFd<'_>]) -> io::Result<()> {
+        if body.len() < INLINE_BYTES {
+            return self.put(INLINE, body, rights);
+        }
+        if body.len() as u64 > BODY_BYTES_MAX {
+            return Err(rustix::io::Errno::MSGSIZE.into());
+        }
+        let mut memory = File::from(memfd_create("body", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
+        memory.write_all(body)?;
+        fcntl_add_seals(&memory, SEALS)?;
+        self.put(IN_MEMORY, &[], &[rights, &[memory.as_fd()]].concat())
+    }
+
+    /// Answers a request with an error, which the caller gets as one of the kind `Other`.
+    pub fn refuse(&self, why: &str) -> io::Result<()> {
+        self.put(REFUSAL, &why.as_bytes()[..why.floor_char_boundary(INLINE_BYTES - 1)], &[])
+    }
+
+    /// The next message; `None` when the last copy of the other end is closed.
+    pub fn recv(&self) -> io::Result<Option<Message>> {
+        let mut buffer = [0; INLINE_BYTES];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(RIGHTS_MAX))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        let received = retry_on_intr(|| {
+            net::recvmsg(self, &mut [IoSliceMut::new(&mut buffer)], &mut control, RecvFlags::CMSG_CLOEXEC)
+        })?;
+        let mut rights = Vec::new();
+        for part in control.drain() {
+            if let RecvAncillaryMessage::ScmRights(descriptors) = part {
+                rights.extend(descriptors);
+            }
+        }
+        let body = match &buffer[..received.bytes] {
+            _ if received.flags.intersects(ReturnFlags::TRUNC | ReturnFlags::CTRUNC) => None,
+            [] => return Ok(None),
+            [INLINE, body @ ..] => Some(body.to_vec()),
+            [IN_MEMORY] => rights.pop().and_then(|memory| content(&memory.into())),
+            [REFUSAL, why @ ..] => return Err(io::Error::other(String::from_utf8_lossy(why))),
+            _ => None,
+        };
+        let body = body.ok_or_else(|| {
+            io::Error::new(io::ErrorKind::InvalidData, "a message is cut, or of another format")
+        })?;
+        Ok(Some(Message { body, rights }))
+    }
+
+    /// After so long a send or a receive fails with `WouldBlock`.
+    pub fn set_timeout(&self, limit: Option<Duration>) -> io::Result<()> {
+        Ok([Timeout::Send, Timeout::Recv]
+            .into_iter()
+            .try_for_each(|kind| set_socket_timeout(self, kind, limit))?)
+    }
+
+    fn put(&self, form: u8, body: &[u8], rights: &[BorrowedFd<'_>]) -> io::Result<()> {
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(RIGHTS_MAX))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        if !rights.is_empty() && !control.push(SendAncillaryMessage::ScmRights(rights)) {
+            return Err(rustix::io::Errno::TOOMANYREFS.into());
+        }
+        retry_on_intr(|| {
+            net::sendmsg(
+                self,
+                &[IoSlice::new(&[form]), IoSlice::new(body)],
+                &mut control,
+                SendFlags::NOSIGNAL,
+            )
+        })?;
+        Ok(())
+    }
+}
+
+impl AsFd for Port {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+impl Listener {
+    /// Listens at a path; `AddrInUse` if another server does.
+    pub fn at(path: &Path) -> io::Result<Listener> {
+        clear(path)?;
+        let socket = socket()?;
+        net::bind(&socket, &SocketAddrUnix::new(path)?)?;
+        net::listen(&socket, i32::MAX)?;
+        Ok(Listener(socket))
+    }
+
+    /// Waits for the next client.
+    pub fn accept(&self) -> io::Result<Port> {
+        Ok(Port(retry_on_intr(|| net::accept_with(&self.0, SocketFlags::CLOEXEC))?))
+    }
+}
+
+/// Removes the file that a dead server has left, and disturbs no living one.
+pub fn clear(path: &Path) -> io::Result<()> {
+    let is_dead = UnixDatagram::unbound()?
+        .connect(path)
+        .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
+    if is_dead && path.metadata()?.file_type().is_socket() { fs::remove_file(path) } else { Ok(()) }
+}
+
+/// Beside the directories of the homes, the link to that of a user on this node.
+#[must_use]
+pub fn user_link(uid: u32) -> String {
+    format!(".user-{uid}")
+}
+
+fn root() -> PathBuf {
+    PathBuf::from(std::env::var_os("HOMING_RUN_DIR").unwrap_or("/run/homing".into())).join("port")
+}
+
+fn socket() -> io::Result<OwnedFd> {
+    Ok(net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
+}
+
+fn content(memory: &File) -> Option<Vec<u8>> {
+    fcntl_get_seals(memory).ok().filter(|seals| seals.contains(SEALS))?;
+    let bytes = Some(memory.metadata().ok()?.len()).filter(|bytes| *bytes <= BODY_BYTES_MAX)?;
+    let mut body = vec![0; bytes.try_into().ok()?];
+    memory.read_exact_at(&mut body, 0).ok().map(|()| body)
+}
+
+/// Of one message; the kernel's limit.
+pub const RIGHTS_MAX: usize = 253;
+
+/// Of one message, and of any memfd that crosses nodes.
+pub const BODY_BYTES_MAX: u64 = 1 << 30;
+
+/// With these a memfd is the same for ever, and so can be copied to another node.
+pub const SEALS: SealFlags = SealFlags::WRITE.union(SealFlags::GROW).union(SealFlags::SHRINK);
+
+/// From this length on a body goes in a memfd.
+const INLINE_BYTES: usize = 64 << 10;
+
+// The first byte of a message.
+const INLINE: u8 = b'm';
+const IN_MEMORY: u8 = b'M';
+const REFUSAL: u8 = b'e';

@@ -1,0 +1,79 @@
+"""Plays one role of the cases in a file: python3 FILE ROLE RUN, once a line comes on standard input.
+
+A case is a class with a function for each role that it has. The client gets a connection to the server, and one to
+the third if there is one. All of them assert what the kernel does on one machine.
+"""
+import os, select, socket, sys, time
+import port
+
+ROLE, RUN = sys.argv[1:3]
+STREAM, PACKETS, DATAGRAMS = KINDS = socket.SOCK_STREAM, socket.SOCK_SEQPACKET, socket.SOCK_DGRAM
+CASES = []
+
+
+def case(*kinds):
+    return lambda roles: CASES.extend((roles, kind) for kind in kinds or [PACKETS])
+
+
+def until(condition):
+    deadline = time.monotonic() + 50
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+
+
+def fails(errors, call, *args):
+    try:
+        call(*args)
+    except errors:
+        return True
+
+
+def hung_up(end):
+    poll = select.poll()
+    poll.register(end, 0)
+    return poll.poll(50_000)
+
+
+def give(connection, *rights):
+    port.send(connection, b"", *rights)
+    for right in rights:
+        os.close(right) if isinstance(right, int) else right.close()
+
+
+def take(connection):
+    return socket.socket(fileno=port.recv(connection)[1][0])
+
+
+def name(role, kind):
+    return f"worker/{RUN}-{role}-{kind:d}"
+
+
+def connect(role, kind):
+    connection = socket.socket(socket.AF_UNIX, kind)
+    until(lambda: connection.connect_ex(str(port.ROOT / "any" / name(role, kind))) == 0)
+    return connection
+
+
+def play():
+    own = {kind: socket.socket(socket.AF_UNIX, kind) for kind in KINDS if ROLE != "client"}
+    for kind, listener in own.items():
+        listener.bind(str(port.ROOT / "home" / name(ROLE, kind)))
+        kind == DATAGRAMS or listener.listen()
+    input("ready\n")
+    for roles, kind in CASES:
+        if not hasattr(roles, ROLE):
+            continue
+        print(roles.__name__, kind.name, flush=True)
+        if ROLE == "client":
+            ends = [connect(role, kind) for role in ("server", "third") if hasattr(roles, role)]
+        else:
+            ends = [own[kind].dup() if kind == DATAGRAMS else own[kind].accept()[0]]
+        for end in ends * (kind != DATAGRAMS):
+            # So that no connection overtakes that of the case before.
+            end.recv(1) if ROLE == "client" else end.send(b"!")
+        getattr(roles, ROLE)(*ends)
+        for end in ends:
+            end.close()
+    print("done", flush=True)
+    sys.stdin.read()

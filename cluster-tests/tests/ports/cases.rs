@@ -1,0 +1,99 @@
+//! The cases of `programs/ports` in each placement, and the examples.
+
+use std::io::Write;
+
+use cluster_tests::lab::{Lab, Running};
+use cluster_tests::support::{Chance, PATIENCE, homecomings, is_full};
+
+use crate::ground::{await_port, await_word, end, lab, output, said, send_to, start};
+
+/// Where server, client and third have their homes, and where the first two are sent.
+struct Placement {
+    name: &'static str,
+    homes: [usize; 3],
+    away: [Option<&'static str>; 2],
+}
+
+pub(crate) fn play(file: &str) {
+    let lab = lab(3);
+    for queue in ["none --hold 0", "three --hold 3", "small --memory 64K"] {
+        output(lab.node(1), &format!("homing port queue {queue} --keep"));
+    }
+    for placement in PLACEMENTS.iter().take(if is_full() { usize::MAX } else { 4 }) {
+        play_in(&lab, file, placement);
+    }
+    assert_eq!(homecomings(&lab), [""; 0]);
+}
+
+fn play_in(lab: &Lab, file: &str, Placement { name, homes, away }: &Placement) {
+    let begin = |(role, home): (&str, &usize)| {
+        start(lab.node(*home), &format!("exec python3 -S /tmp/{file}.py {role} {name}"))
+    };
+    let mut roles: Vec<Running> = ["server", "client", "third"].into_iter().zip(homes).map(begin).collect();
+    roles.iter().for_each(|role| await_word(role, "ready"));
+    for (role, to) in away.iter().enumerate() {
+        to.iter().for_each(|to| send_to(lab.node(homes[role]), &roles[role], to));
+    }
+    let mut inputs: Vec<_> = roles.iter_mut().map(|role| role.stdin().unwrap()).collect();
+    inputs.iter_mut().for_each(|input| writeln!(input).unwrap());
+    let (mut chance, began) = (Chance::new(), std::time::Instant::now());
+    while let Some(busy) = roles.iter().find(|role| !said(role).ends_with("done\n")) {
+        let all: Vec<String> = roles.iter().map(said).collect();
+        let is_wrong = all.iter().any(|said| said.contains("Error")) || began.elapsed() > PATIENCE * 2;
+        assert!(
+            !is_wrong,
+            "{name}:\n{}\n{}",
+            all.join("\n"),
+            output(lab.node(1), "homing events | grep port || true")
+        );
+        if *name == RESTLESS {
+            let role = chance.below(2);
+            send_to(lab.node(homes[role]), &roles[role], ["n1", "n2", "n3"][chance.below(3)]);
+        }
+        // The others are looked at when this is over.
+        let _ =
+            busy.wait_for_output(std::time::Duration::from_millis(20), |output| output.ends_with(b"done\n"));
+    }
+    drop(inputs);
+    assert!(roles.into_iter().all(|role| end(role).0 == 0));
+}
+
+pub(crate) fn examples() {
+    let lab = lab(3);
+    for (name, expected) in EXAMPLES {
+        let server = start(lab.node(1), &format!("exec python3 -S /tmp/{name}.py"));
+        await_port(lab.node(2), &format!("n1/worker/{name}"));
+        let mut client = start(lab.node(2), &format!("exec python3 -S /tmp/{name}.py n1/worker/{name}"));
+        await_word(&client, "Enter");
+        send_to(lab.node(1), &server, "n3");
+        send_to(lab.node(2), &client, "n1");
+        writeln!(client.stdin().unwrap()).unwrap();
+        let (code, said) = end(client);
+        assert_eq!((code, said.replace("Move either end, then press Enter\n", "").as_str()), (0, expected));
+        assert_eq!(end(server), (0, String::new()), "{name}");
+    }
+}
+
+const RESTLESS: &str = "restless";
+const APART: [usize; 3] = [1, 2, 3];
+
+const PLACEMENTS: [Placement; 7] = [
+    Placement { name: "native", homes: [1, 1, 1], away: [None, None] },
+    Placement { name: "at-home", homes: APART, away: [None, None] },
+    Placement { name: "two-guests", homes: APART, away: [Some("n2"), Some("n3")] },
+    Placement { name: RESTLESS, homes: APART, away: [Some("n3"), Some("n1")] },
+    Placement { name: "client-away", homes: APART, away: [None, Some("n3")] },
+    Placement { name: "server-away", homes: APART, away: [Some("n3"), None] },
+    Placement { name: "one-guest", homes: APART, away: [Some("n3"), Some("n3")] },
+];
+
+const EXAMPLES: [(&str, &str); 5] = [
+    ("mach", "full: aborted\nroom: notified\ndisk got seek\nno senders: disk\nno senders: tape\ndead port"),
+    ("v", "ONE queued\nTWO forwarded\nunix_ms"),
+    ("amoeba", "a file\nnot allowed\nforged or revoked\nforged or revoked"),
+    ("sprite", "67108864 bytes, 8d2b400f\n1 bytes, 84b12bae"),
+    (
+        "charlotte",
+        "over the link that moved\ncancelled: the token was not used\ntoo late: the token was taken",
+    ),
+];

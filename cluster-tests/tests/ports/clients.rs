@@ -1,0 +1,113 @@
+//! Clients as a distribution packages them, and those that come with homing.
+
+use std::fs;
+
+use cluster_tests::lab::{LabNode, kill};
+use cluster_tests::support::{times, wait_for};
+
+use crate::ground::{await_port, compile_numbers, end, lab, output, send_to, start};
+
+/// Scripts for bash; the server's home is n1.
+pub(crate) struct Service {
+    server: &'static str,
+    /// Below the user's directory.
+    socket: &'static str,
+    /// With what it prints.
+    small: (&'static str, &'static str),
+    /// Fetches 50 MB.
+    large: &'static str,
+}
+
+/// A client is served while its server moves, and fails when either relay is killed in the middle of a reply.
+pub(crate) fn all_or_an_error(Service { server, socket, small: (small, expected), large }: &Service) {
+    let lab = lab(2);
+    let (home, other) = (lab.node(1), lab.node(2));
+    let server = start(home, server);
+    let is_served = || end(start(other, small)) == (0, (*expected).to_owned());
+    await_port(other, &format!("n1/worker/{socket}"));
+    wait_for("the server", is_served);
+    for to in ["n2", "home"] {
+        let client = start(other, small);
+        send_to(home, &server, to);
+        assert_eq!((end(client), is_served()), ((0, (*expected).to_owned()), true));
+    }
+    output(other, &format!("{large} > /dev/null"));
+    for victim in [other, home] {
+        // The link carries 5 MB and no more, so that the reply stands in its middle.
+        let quota = "table inet quota5 { chain in { type filter hook input priority 0; udp dport 7750-8749 quota over 5 mbytes drop; }; }";
+        other.run(&["nft", quota]).unwrap();
+        let (before, client) = (received_bytes(other), start(other, &format!("{large} > /dev/null")));
+        wait_for("a part of the reply", || received_bytes(other) > before + 4_000_000);
+        kill(victim.relay_pid().unwrap());
+        other.run(&["nft", "delete table inet quota5"]).unwrap();
+        let (code, said) = end(client);
+        assert_ne!(code, 0, "{said}");
+        println!("{code}: {}", said.lines().next().unwrap_or_default());
+        wait_for("the next relay", is_served);
+    }
+}
+
+fn received_bytes(node: &LabNode) -> u64 {
+    let interfaces = fs::read_to_string(format!("/proc/{}/net/dev", node.init_pid())).unwrap();
+    interfaces
+        .lines()
+        .filter_map(|line| line.split_once(':')?.1.split_whitespace().next()?.parse::<u64>().ok())
+        .sum()
+}
+
+pub(crate) fn calls() {
+    let lab = lab(2);
+    compile_numbers(&lab);
+    let _echo = start(lab.node(1), "ulimit -n 64; exec numbers echo echo");
+    await_port(lab.node(2), "n1/worker/echo");
+    let count = times(8000, 100_000).to_string();
+    assert_eq!(output(lab.node(2), &format!("ulimit -n 64; numbers call n1/worker/echo {count}")), count);
+    output(lab.node(2), "seq 99999 | homing port call n1/worker/echo - | cmp - <(seq 99999)");
+    output(lab.node(1), "homing port serve number --keep -- grep '[0-9]'");
+    await_port(lab.node(2), "n1/worker/number");
+    let python = "import port; c = port.to('n1/worker/number'); print(len(port.call(c, b'7' * 99999)[0])); port.call(c, b'x')";
+    let (_, said) = end(start(lab.node(2), &format!("python3 -c \"{python}\"")));
+    assert!(said.starts_with("100000") && said.ends_with("Refused: grep: exit status: 1"), "{said}");
+}
+
+pub(crate) const REDIS: Service = Service {
+    server: "exec redis-server --port 0 --save '' --unixsocket $P/n1/worker/cache",
+    socket: "cache",
+    small: ("redis-cli -s $P/n1/worker/cache ping", "PONG"),
+    large: "redis-cli -s $P/n1/worker/cache eval 'return string.rep(string.rep(\"x\", 5000), 10000)' 0",
+};
+
+/// Its replies have no length, so only a reset tells that one is cut.
+pub(crate) const CURL: Service = Service {
+    server: r#"exec python3 -c "
+import socketserver
+class Handler(socketserver.BaseRequestHandler):
+    def handle(self): self.request.sendall(b'HTTP/1.0 200 OK\r\n\r\n' + b'x' * int(self.request.recv(999).split()[1][1:]))
+socketserver.ThreadingUnixStreamServer('$P/n1/worker/web', Handler).serve_forever()""#,
+    socket: "web",
+    small: ("curl -sS --unix-socket $P/n1/worker/web http://web/3", "xxx"),
+    large: "curl -sS --unix-socket $P/n1/worker/web http://web/50000000",
+};
+
+pub(crate) const PSQL: Service = Service {
+    server: "PATH=$PATH:$(echo /usr/lib/postgresql/*/bin); initdb --no-sync -D /tmp/data -A peer
+        (until homing port share /tmp/.s.PGSQL.5432 --as db; do sleep 0.1; done &)
+        exec postgres -D /tmp/data -k /tmp -c listen_addresses= -c autovacuum=off",
+    socket: "db/.s.PGSQL.5432",
+    small: ("psql -h $P/n1/worker/db -At postgres -c 'select current_user'", "worker"),
+    large: "psql -h $P/n1/worker/db -At postgres -c \"select repeat('x', 5000) from generate_series(1, 10000)\"",
+};
+
+pub(crate) const GRPC: Service = Service {
+    server: r#"exec python3 -c "
+import concurrent.futures, grpc
+pieces = grpc.unary_stream_rpc_method_handler(lambda count, _: (b'x' * 100000 for _ in range(int(count))))
+server = grpc.server(concurrent.futures.ThreadPoolExecutor(), [grpc.method_handlers_generic_handler('s', {'m': pieces})])
+server.add_insecure_port('unix:$P/n1/worker/rpc'); server.start(); server.wait_for_termination()""#,
+    socket: "rpc",
+    small: (
+        r#"python3 -c "import grpc; print(len(*grpc.insecure_channel('unix:$P/n1/worker/rpc').unary_stream('/s/m')(b'1')))""#,
+        "100000",
+    ),
+    large: r#"python3 -c "import grpc; list(grpc.insecure_channel('unix:$P/n1/worker/rpc').unary_stream('/s/m')(b'500'))""#,
+};

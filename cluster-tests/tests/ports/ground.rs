@@ -1,0 +1,100 @@
+//! A cluster whose nodes have the clients, and scripts that run there.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use cluster_tests::lab::{Ground, Lab, LabNode, Program, Running, User, homing};
+use cluster_tests::support::{PATIENCE, cluster, times, wait_for};
+
+pub(crate) fn lab(count: u8) -> Lab {
+    let lab = cluster(Ground::Namespaces, count);
+    for node in lab.nodes() {
+        let directories = ["clients/python", "clients/examples", "cluster-tests/programs/ports"];
+        let files =
+            directories.into_iter().flat_map(|directory| fs::read_dir(source(directory)).unwrap().flatten());
+        for file in files.filter(|file| file.path().is_file()) {
+            node.write_file(&format!("/tmp/{}", file.file_name().display()), &fs::read(file.path()).unwrap())
+                .unwrap();
+        }
+        node.run(&["ln", "-s", &homing().unwrap().to_string_lossy(), "/tmp/homing"]).unwrap();
+    }
+    lab
+}
+
+/// Gives each node the program `numbers`.
+pub(crate) fn compile_numbers(lab: &Lab) {
+    let directory = tempfile::tempdir().unwrap();
+    let (program, mut gcc) = (directory.path().join("numbers"), Command::new("gcc"));
+    gcc.args([
+        "-Wall",
+        "-Werror",
+        "-Iclients/c",
+        "clients/c/port.c",
+        "cluster-tests/programs/ports/numbers.c",
+        "-o",
+    ]);
+    assert!(gcc.arg(&program).current_dir(source("")).status().unwrap().success());
+    lab.nodes().iter().for_each(|node| node.install(&program, "/tmp/numbers").unwrap());
+}
+
+pub(crate) fn source(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
+}
+
+/// For bash, with `$P` as the directory of all homes; what it says on standard error is output, too.
+pub(crate) fn start_as(user: User, node: &LabNode, script: &str) -> Running {
+    let script =
+        format!("exec 2>&1; export PATH=/tmp:$PATH PYTHONPATH=/tmp PYTHONUNBUFFERED=1 P={PORTS}; {script}");
+    node.exec(&Program::new("bash").args(&["-c", &script]).user(user)).unwrap()
+}
+
+pub(crate) fn start(node: &LabNode, script: &str) -> Running {
+    start_as(User::Worker, node, script)
+}
+
+/// Its exit code and what it has said.
+pub(crate) fn end(running: Running) -> (i32, String) {
+    let finished = running.finish(PATIENCE * u32::try_from(times(1, 15)).unwrap()).unwrap();
+    (finished.code, finished.text())
+}
+
+/// What a script says that must succeed.
+#[track_caller]
+pub(crate) fn output(node: &LabNode, script: &str) -> String {
+    let (code, said) = end(start(node, script));
+    assert_eq!(code, 0, "{script}: {said}\n{}", node.logs());
+    said
+}
+
+pub(crate) fn said(running: &Running) -> String {
+    String::from_utf8_lossy(&running.output_so_far()).into_owned()
+}
+
+#[track_caller]
+pub(crate) fn await_word(running: &Running, word: &str) {
+    let heard = running.wait_for_output(PATIENCE, |output| String::from_utf8_lossy(output).contains(word));
+    assert!(heard.is_ok(), "not {word}, but {}", said(running));
+}
+
+/// Until this node has a living socket for a port of another home.
+#[track_caller]
+pub(crate) fn await_port(node: &LabNode, port: &str) {
+    let address = format!("/proc/{}/root{PORTS}/{port}", node.init_pid());
+    let probe = std::os::unix::net::UnixDatagram::unbound().unwrap();
+    wait_for(port, || {
+        probe.connect(&address).is_err_and(|error| error.raw_os_error() == Some(libc::EPROTOTYPE))
+    });
+}
+
+#[track_caller]
+pub(crate) fn await_event(node: &LabNode, words: &str) {
+    wait_for(words, || output(node, "homing events").contains(words));
+}
+
+#[track_caller]
+pub(crate) fn send_to(home: &LabNode, running: &Running, to: &str) {
+    output(home, &format!("homing move {} {to}", running.pid()));
+}
+
+pub(crate) const PORTS: &str = "/run/homing/port";

@@ -1,0 +1,100 @@
+//! Names, who may use them, and the verbs.
+
+use std::fs;
+use std::time::Instant;
+
+use cluster_tests::lab::{User, kill};
+use cluster_tests::support::{PATIENCE, restart, wait_for};
+
+use crate::ground::{await_event, await_port, await_word, end, lab, output, source, start, start_as};
+
+/// A line is typed again until it prints what the page shows, since names take a moment to spread. `…` stands for any word.
+pub(crate) fn manual() {
+    let (lab, page) = (lab(2), fs::read_to_string(source("docs/ports.md")).unwrap());
+    let page = page.replace("alpha", "n1").replace("bravo", "n2").replace("ana", "worker");
+    let (mut steps, mut servers) = (Vec::<(usize, &str, Vec<&str>)>::new(), Vec::new());
+    for line in
+        page.split("```console\n").skip(1).flat_map(|block| block.split("```").next().unwrap().lines())
+    {
+        match line.strip_prefix('n').and_then(|line| line.split_once("$ ")) {
+            Some((node, command)) => steps.push((node.parse().unwrap(), command, Vec::new())),
+            None => steps.last_mut().unwrap().2.extend(line.split_whitespace()),
+        }
+    }
+    assert!(steps.len() > 20);
+    for (node, command, expected) in steps {
+        if let Some(server) = command.strip_suffix('&') {
+            servers.push(start(lab.node(node), server));
+            continue;
+        }
+        let began = Instant::now();
+        loop {
+            let (_, said) = end(start(lab.node(node), command));
+            let words: Vec<&str> = said.split_whitespace().collect();
+            if words.len() == expected.len()
+                && words.iter().zip(&expected).all(|(word, shown)| word == shown || *shown == "…")
+            {
+                break;
+            }
+            assert!(began.elapsed() < PATIENCE, "{command}\n{said}");
+        }
+    }
+}
+
+pub(crate) fn follow_their_sockets() {
+    let lab = lab(2);
+    let (home, other) = (lab.node(1), lab.node(2));
+    assert_eq!(home.relay_pid(), None);
+    assert!(output(other, "homing port call /node/n1/memory").contains("free_bytes"));
+    let answers = |code: i32, words: &str| {
+        wait_for(words, || {
+            let said = end(start(other, "homing port call n1/worker/echo hello"));
+            said.0 == code && said.1.contains(words)
+        });
+    };
+    let server = start(home, "exec homing port serve echo -- cat");
+    answers(0, "hello");
+    assert!(end(start(home, "homing port serve echo --keep -- cat")).1.contains("the name is taken"));
+    assert_eq!(end(start(other, "touch $P/n1/worker/x || touch $P/n2/x || touch $P/any/x")).0, 1);
+    output(home, "chmod 400 $P/n1/worker/echo");
+    answers(4, "Permission denied");
+    output(home, "chmod 600 $P/n1/worker/echo");
+    kill(server.outer_pid());
+    answers(1, "nobody serves it");
+
+    let server = start(home, "exec homing port serve echo -- sleep 1000");
+    await_port(other, "n1/worker/echo");
+    assert_eq!(end(start(other, "homing port call n1/worker/echo --timeout 500ms")).0, 7);
+    wait_for("the end of a call that was cancelled", || home.run(&["pgrep", "-x", "sleep"]).is_err());
+    output(home, "homing port rm echo");
+    assert_eq!(end(server).0, 0);
+    answers(3, "there is no such port");
+    wait_for("the end of the relays", || lab.nodes().iter().all(|node| node.relay_pid().is_none()));
+    assert_eq!(output(other, "ls $P"), "home\nn2");
+}
+
+pub(crate) fn system_users() {
+    let lab = lab(3);
+    let server = start_as(
+        User::Root,
+        lab.node(1),
+        "exec homing port serve me --mode 666 -- printenv HOMING_CLIENT_USER",
+    );
+    await_word(&server, "n1/me");
+    let ask = |node: usize, user: &str| {
+        await_port(lab.node(node), "n1/me");
+        end(start_as(User::Root, lab.node(node), &format!("setpriv --reuid {user} homing port call n1/me")))
+    };
+    assert_eq!(ask(2, "worker"), (0, "worker".into()));
+    // That client is in root's group at its own node.
+    let workers =
+        output(lab.node(1), "ps -o uid=,gid=,supgid= -C homing-port | awk '$1 == 1000 { print $2, $3 }'");
+    assert_eq!(workers, "65534 -");
+    for user in ["root", "daemon", "nobody"] {
+        assert_eq!(ask(2, user).0, 1, "{user}");
+        await_event(lab.node(1), &format!("n2 may not speak for {user}"));
+    }
+    restart(&lab, 1..=1, &["--port-users", "n2:root"], &[]);
+    wait_for("the trust in n2", || ask(2, "root") == (0, "root".into()));
+    assert_eq!((ask(3, "root").0, ask(2, "worker").0), (1, 1));
+}

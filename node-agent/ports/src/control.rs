@@ -1,0 +1,129 @@
+//! What the relay is told and asked at its socket. It outlives upgrades of the agent, so these messages never grow.
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+
+use machine::sockets;
+use serde::{Deserialize, Serialize};
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use transport::NodeId;
+use transport::frame::{Reader, Writer};
+use transport::text::Text;
+
+use crate::names::{Contact, HOME, Listing, Port};
+use crate::users::{Party, Trust};
+
+/// The first message of a conversation.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Question {
+    /// From the agent, which goes on with [`ToRelay`] and hears [`FromRelay`].
+    Attach(Vec<Trust>),
+    /// Answered by a [`Row`] for each port.
+    List,
+    /// For whom is your socket with this inode? Answered by an `Option<Party>`.
+    Who(u32),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ToRelay {
+    /// Without a listing the last one holds: an agent that was started anew has heard none.
+    Node(Member, Option<Listing>),
+    /// All others have left the cluster.
+    Members(Vec<NodeId>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum FromRelay {
+    Contact(Contact),
+    /// For `homing events`.
+    Notice(Text),
+}
+
+/// A node, as this one's agent sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Who it is.
+    pub id: NodeId,
+    /// The name of its directory.
+    pub name: String,
+    /// Where it is reached.
+    pub ip: IpAddr,
+    /// The round trip to its agent, in steps so coarse that it seldom changes; `None` while that does not answer.
+    pub distance: Option<u32>,
+}
+
+/// A port, for those who look.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Row {
+    /// The name of its home.
+    pub home: String,
+    /// As it is listed.
+    pub port: Port,
+    /// `None` if its home does not answer.
+    pub usage: Option<Usage>,
+}
+
+/// What only its home knows of a port.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Usage {
+    /// Who holds its socket.
+    pub server: Option<Party>,
+    /// One for each connection.
+    pub clients: Vec<Party>,
+    /// From and to other nodes, in the last second; the kernel counts none within one.
+    pub messages_per_s: u64,
+}
+
+/// All ports of the cluster; `root` is the directory of all homes.
+///
+/// # Errors
+/// When the relay breaks off.
+pub async fn list(root: &Path) -> io::Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    let Some((mut reader, _)) = ask(root, &Question::List).await? else { return Ok(rows) };
+    while let Some((row, _)) = reader.recv().await.map_err(io::Error::other)? {
+        rows.push(row);
+    }
+    Ok(rows)
+}
+
+/// The program that has made a connection which a server of this node has accepted.
+///
+/// # Errors
+/// When it has gone again, or the descriptor is no such connection.
+pub async fn who(root: &Path, connection: &impl AsFd) -> io::Result<Party> {
+    let peer = || sockets::peer_of(connection).ok_or(io::ErrorKind::NotConnected);
+    if let Some((mut reader, _)) = ask(root, &Question::Who(peer()?.inode)).await?
+        && let (Some(party), _) =
+            reader.recv().await.map_err(io::Error::other)?.ok_or(io::ErrorKind::UnexpectedEof)?
+    {
+        return Ok(party);
+    }
+    // The relay may have closed it and forgotten it meanwhile.
+    peer()?;
+    Party::behind(connection, &root.join(HOME).read_link()?.to_string_lossy())
+}
+
+pub(crate) type Conversation = (Reader<OwnedReadHalf>, Writer<OwnedWriteHalf>);
+
+/// `None` if no relay runs.
+pub(crate) async fn ask(root: &Path, question: &Question) -> io::Result<Option<Conversation>> {
+    let (reader, writer) = match UnixStream::connect(socket(root)).await {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
+            return Ok(None);
+        }
+        stream => stream?.into_split(),
+    };
+    let mut writer = Writer::new(writer);
+    writer.send(question, &[]).await.map_err(io::Error::other)?;
+    Ok(Some((Reader::new(reader), writer)))
+}
+
+/// Where the relay answers.
+#[must_use]
+pub fn socket(root: &Path) -> PathBuf {
+    root.join(".relay")
+}

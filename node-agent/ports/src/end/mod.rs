@@ -1,0 +1,130 @@
+//! Our end of a socket or a pipe whose other end a program has.
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use migration::sys::messages::peek_from;
+use migration::sys::readiness;
+use rustix::io::Errno;
+use rustix::net::sockopt::set_socket_passcred;
+use rustix::net::{Shutdown, UCred};
+use tokio::io::unix::AsyncFd;
+
+use crate::names::Kind;
+use crate::unix;
+
+mod object;
+mod read;
+
+pub(crate) use object::{Object, Shape, identify};
+pub(crate) use read::{Read, with_buffer};
+
+/// Its inode, which the two ends of a pipe share.
+pub(crate) type EndId = (u64, Shape);
+
+/// Dropped without [`End::release`], it resets the connection.
+pub(crate) struct End {
+    /// Watched for reading alone: each read of the program would wake the relay otherwise.
+    descriptor: AsyncFd<OwnedFd>,
+    shape: Shape,
+    pub(crate) id: EndId,
+    /// Bytes of the read whose last byte, or whose message, is left unread.
+    held: Cell<Option<usize>>,
+    /// Reads of so many bytes have kept the program from writing when they were held.
+    too_long_to_hold: Cell<usize>,
+    /// Read together with what came before it.
+    ahead: RefCell<Option<Read>>,
+    /// The kernel says it once, to whichever call comes first.
+    was_reset: Cell<bool>,
+}
+
+/// How a connection is over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// Everything that was sent has arrived.
+    Clean,
+    Reset,
+}
+
+impl End {
+    /// A pipe must not wait; a socket may.
+    pub(crate) fn new(descriptor: OwnedFd, shape: Shape) -> io::Result<End> {
+        if let Shape::Socket(kind) = shape {
+            peek_from(descriptor.as_fd(), 0)?;
+            // Only credentials tell an empty message from the end.
+            set_socket_passcred(&descriptor, kind == Kind::Seqpacket)?;
+        }
+        Ok(End {
+            id: (rustix::fs::fstat(&descriptor)?.st_ino, shape),
+            descriptor: readiness::readable(descriptor)?,
+            shape,
+            held: Cell::new(None),
+            too_long_to_hold: Cell::new(usize::MAX),
+            ahead: RefCell::new(None),
+            was_reset: Cell::new(false),
+        })
+    }
+
+    /// Gives the program all of a message; false if it takes no more.
+    pub(crate) async fn write(
+        &self,
+        mut bytes: &[u8],
+        mut rights: Vec<OwnedFd>,
+        sender: Option<UCred>,
+    ) -> io::Result<bool> {
+        let mut watch = None;
+        loop {
+            let written = match self.shape {
+                Shape::Socket(_) => unix::send(&self.descriptor, (bytes, &rights), sender, None),
+                _ => rustix::io::write(&self.descriptor, bytes),
+            };
+            match written {
+                Ok(count) if count == bytes.len() => return Ok(true),
+                Ok(count) => (bytes, rights) = (&bytes[count..], Vec::new()),
+                Err(Errno::AGAIN) => match &watch {
+                    None => watch = Some(self.watch()?),
+                    Some(watch) => watch.writable().await?.clear_ready(),
+                },
+                Err(Errno::CONNRESET) => self.was_reset.set(true),
+                Err(Errno::PIPE) => return Ok(false),
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+    }
+
+    pub(crate) fn shut(&self, how: Shutdown) {
+        // A pipe has one direction, which ends with it.
+        let _ = rustix::net::shutdown(&self.descriptor, how);
+    }
+
+    pub(crate) fn was_reset(&self) -> bool {
+        self.was_reset.get()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        unix::is_hung_up(&self.descriptor)
+    }
+
+    /// Waits until the program has closed its end; a reset if it has left something unread.
+    pub(crate) async fn closed(&self) -> io::Result<Ending> {
+        let watch = self.watch()?;
+        while !self.is_closed() {
+            watch.writable().await?.clear_ready();
+        }
+        let has_error = matches!(rustix::net::sockopt::socket_error(&self.descriptor), Ok(Err(_)));
+        Ok(if has_error || self.was_reset.get() { Ending::Reset } else { Ending::Clean })
+    }
+
+    fn watch(&self) -> io::Result<AsyncFd<OwnedFd>> {
+        readiness::writable(self.descriptor.get_ref().try_clone()?)
+    }
+}
+
+impl Drop for End {
+    fn drop(&mut self) {
+        // For a program that has kept a copy of this socket; a pipe has neither.
+        let _ = peek_from(self.descriptor.as_fd(), -1);
+        let _ = set_socket_passcred(&self.descriptor, false);
+    }
+}

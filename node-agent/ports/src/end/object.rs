@@ -1,0 +1,77 @@
+//! Which descriptors cross nodes.
+
+use std::os::fd::OwnedFd;
+use std::{fs, io};
+
+use homing_port::{BODY_BYTES_MAX, SEALS};
+use rustix::fs::{FileType, OFlags, fcntl_get_seals, fcntl_getfl, fstat};
+use rustix::net::sockopt::{socket_acceptconn, socket_domain, socket_type};
+use rustix::net::{AddressFamily, getpeername};
+use serde::{Deserialize, Serialize};
+
+use crate::names::Kind;
+use crate::unix;
+use crate::users::Party;
+
+/// What a descriptor is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Object {
+    End(Shape),
+    /// Each message on its line has one `Accepted`.
+    Listener(Kind),
+    Accepted(Party),
+    /// A sealed memfd, whose content is on its line.
+    Memory {
+        position: u64,
+    },
+}
+
+/// What an end of a connection is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) enum Shape {
+    Socket(Kind),
+    PipeReader,
+    PipeWriter,
+}
+
+/// What they are; an error names the first one that cannot cross.
+pub(crate) fn identify(descriptors: Vec<OwnedFd>) -> io::Result<Vec<(Object, OwnedFd)>> {
+    let refuse = |descriptor: &OwnedFd| {
+        // The name of a file is not for all who read the events.
+        let what = fs::read_link(unix::path_of(descriptor)).ok().filter(|what| what.is_relative());
+        let what = what.map_or("a file".into(), |what| what.display().to_string());
+        io::Error::other(format!(
+            "{what} was sent along; only connected or listening Unix sockets, pipes and sealed memfds of up to 1 GiB cross nodes"
+        ))
+    };
+    descriptors
+        .into_iter()
+        .map(|descriptor| Ok((object(&descriptor).ok_or_else(|| refuse(&descriptor))?, descriptor)))
+        .collect()
+}
+
+fn object(descriptor: &OwnedFd) -> Option<Object> {
+    // The relay is root, and must do no more with it than its sender could.
+    let access = fcntl_getfl(descriptor).ok()? & (OFlags::RWMODE | OFlags::PATH);
+    let file = fstat(descriptor).ok()?;
+    match FileType::from_raw_mode(file.st_mode) {
+        FileType::Fifo if access == OFlags::RDONLY => Some(Object::End(Shape::PipeReader)),
+        FileType::Fifo if access == OFlags::WRONLY => Some(Object::End(Shape::PipeWriter)),
+        FileType::Socket if socket_domain(descriptor) == Ok(AddressFamily::UNIX) => {
+            let kind = [Kind::Stream, Kind::Seqpacket]
+                .into_iter()
+                .find(|kind| socket_type(descriptor) == Ok((*kind).into()))?;
+            match socket_acceptconn(descriptor).ok()? {
+                true => Some(Object::Listener(kind)),
+                false => getpeername(descriptor).ok().map(|_| Object::End(Shape::Socket(kind))),
+            }
+        }
+        FileType::RegularFile
+            if fcntl_get_seals(descriptor).ok()?.contains(SEALS)
+                && file.st_size.unsigned_abs() <= BODY_BYTES_MAX =>
+        {
+            Some(Object::Memory { position: rustix::fs::tell(descriptor).ok()? })
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,171 @@
+//! Reading what a program has sent.
+//!
+//! The kernel resets a peer only if the socket that closes has something unread, and a relay that is killed must not look like
+//! a server that has finished. So everything is peeked at, and the last byte or message stays in the socket until the next
+//! one comes or the connection has ended cleanly.
+
+use std::cell::RefCell;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
+
+use bytes::Bytes;
+use machine::sockets;
+use migration::sys::messages::{Received, peek_from, receive};
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, recv};
+use tokio::time::timeout;
+use transport::frame::TAIL_BYTES_MAX;
+
+use super::{End, Object, Shape, identify};
+use crate::names::Kind;
+
+pub(crate) enum Read {
+    Message(Bytes, Vec<(Object, OwnedFd)>),
+    /// The program sends no more.
+    Over,
+}
+
+impl End {
+    /// Cancel-safe.
+    pub(crate) async fn read(&self) -> io::Result<Read> {
+        loop {
+            if let Some(read) = self.try_read()? {
+                return Ok(read);
+            }
+            if let Some(bytes) = self.held.get().filter(|bytes| *bytes > HARMLESS_BYTES)
+                && timeout(SUSPECT_AFTER, self.descriptor.readable()).await.is_err()
+                && sockets::peer_of(&self.descriptor).is_none_or(|peer| peer.is_congested)
+            {
+                // One byte keeps all of its buffer charged to the sender, who waits for that to be freed.
+                self.too_long_to_hold.set((bytes / 2).max(HARMLESS_BYTES));
+                self.release()?;
+            }
+            self.descriptor.readable().await?.clear_ready();
+        }
+    }
+
+    /// `None` if nothing is there. What cannot be relayed is an error and stays unread.
+    pub(crate) fn try_read(&self) -> io::Result<Option<Read>> {
+        if let Some(ahead) = self.ahead.take() {
+            return Ok(Some(ahead));
+        }
+        let read = with_buffer(|buffer| match self.shape {
+            Shape::PipeWriter => Ok(Read::Over),
+            Shape::PipeReader => match rustix::io::read(&self.descriptor, &mut buffer[..PIECE_BYTES])? {
+                0 => Ok(Read::Over),
+                count => Ok(Read::Message(Bytes::copy_from_slice(&buffer[..count]), Vec::new())),
+            },
+            Shape::Socket(Kind::Stream) => self.read_bytes(&mut buffer[..PIECE_BYTES]),
+            Shape::Socket(kind) => self.read_message(kind, buffer),
+        });
+        match read {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
+            read => read.map(Some),
+        }
+    }
+
+    /// Takes what was left unread, so that a close is a clean one.
+    pub(crate) fn release(&self) -> io::Result<()> {
+        self.held.take().map_or(Ok(()), |_| self.take(&mut [0]).map(drop))
+    }
+
+    fn read_message(&self, kind: Kind, buffer: &mut [u8]) -> io::Result<Read> {
+        let peeked = self.peek(buffer)?;
+        if kind == Kind::Seqpacket && peeked.sender.is_none() {
+            return Ok(Read::Over);
+        }
+        let rights = identify(peeked.descriptors)?;
+        self.release()?;
+        // Rights in it would never see their last close.
+        self.hold(peeked.bytes, kind == Kind::Seqpacket && rights.is_empty())?;
+        Ok(Read::Message(Bytes::copy_from_slice(&buffer[..peeked.bytes]), rights))
+    }
+
+    fn read_bytes(&self, buffer: &mut [u8]) -> io::Result<Read> {
+        let peeked = self.peek(buffer);
+        if recv(&self.descriptor, &mut [0], RecvFlags::OOB | RecvFlags::PEEK | RecvFlags::DONTWAIT).is_ok() {
+            return Err(io::Error::other("out-of-band data does not cross nodes"));
+        }
+        let Received { bytes: count @ 1.., descriptors, .. } = peeked? else { return Ok(Read::Over) };
+        let mut bytes = Bytes::copy_from_slice(&buffer[..count]);
+        if identify(descriptors)?.is_empty() {
+            self.take_all_but_one(count, buffer)?;
+            return Ok(Read::Message(bytes, Vec::new()));
+        }
+        // They belong to one of these bytes or to a later one, and only reading tells to which.
+        self.release()?;
+        let searched = count.min(SEARCHED_BYTES_MAX);
+        for at in 0..searched {
+            let rights = identify(receive(self.descriptor.as_fd(), &mut [0], false)?.descriptors)?;
+            if !rights.is_empty() {
+                self.take_all_but_one(count - at - 1, buffer)?;
+                let with_rights = Read::Message(bytes.split_off(at), rights);
+                if at == 0 {
+                    return Ok(with_rights);
+                }
+                self.ahead.replace(Some(with_rights));
+                return Ok(Read::Message(bytes, Vec::new()));
+            }
+        }
+        peek_from(self.descriptor.as_fd(), 0)?;
+        Ok(Read::Message(bytes.split_to(searched), Vec::new()))
+    }
+
+    /// Of so many bytes that were peeked at, and the one that was held before them.
+    fn take_all_but_one(&self, count: usize, buffer: &mut [u8]) -> io::Result<()> {
+        let Some(others) = count.checked_sub(1) else { return Ok(()) };
+        let mut left = others + usize::from(self.held.take().is_some());
+        while left > 0 {
+            left -= Some(self.take(&mut buffer[..left])?)
+                .filter(|taken| *taken > 0)
+                .ok_or(io::ErrorKind::UnexpectedEof)?;
+        }
+        self.hold(count, true)
+    }
+
+    fn hold(&self, bytes: usize, may_stay: bool) -> io::Result<()> {
+        self.held.set(Some(bytes));
+        if may_stay && bytes <= self.too_long_to_hold.get() { Ok(()) } else { self.release() }
+    }
+
+    fn peek(&self, buffer: &mut [u8]) -> io::Result<Received> {
+        loop {
+            match receive(self.descriptor.as_fd(), buffer, true) {
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => self.was_reset.set(true),
+                peeked => return peeked,
+            }
+        }
+    }
+
+    /// Reads what was peeked at.
+    fn take(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            match recv(&self.descriptor, &mut *buffer, RecvFlags::DONTWAIT) {
+                Err(Errno::CONNRESET) => self.was_reset.set(true),
+                Err(Errno::AGAIN) => {
+                    return Err(io::Error::other("a program reads a socket that it has given away"));
+                }
+                taken => return Ok(taken?.0),
+            }
+        }
+    }
+}
+
+/// Lends the one buffer that has room for the longest message.
+pub(crate) fn with_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
+    thread_local!(static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; TAIL_BYTES_MAX]));
+    BUFFER.with_borrow_mut(|buffer| work(buffer))
+}
+
+/// Of a stream in one frame.
+const PIECE_BYTES: usize = 128 << 10;
+
+/// That are read one by one before other connections have their turn.
+const SEARCHED_BYTES_MAX: usize = 4096;
+
+/// So many leave a sender writable even with the smallest `SO_SNDBUF`.
+const HARMLESS_BYTES: usize = 128;
+
+/// A sender that is silent for so long may be waiting for what is held.
+const SUSPECT_AFTER: Duration = Duration::from_millis(5);

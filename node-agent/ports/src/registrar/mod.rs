@@ -1,0 +1,159 @@
+//! The agent's part: it lists this node's ports, and keeps the relay running and told while the cluster has any.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use machine::proc::unix_ms;
+use migration::sys::readiness;
+use rustix::fs::inotify::{self, CreateFlags};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::{mpsc, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use transport::NodeId;
+use transport::text::Text;
+
+use crate::control::Member;
+use crate::names::{Listing, PORTS_MAX};
+use crate::relay::Settings;
+use crate::users::Trust;
+
+pub(crate) mod directory;
+mod supervisor;
+
+/// The agent's hold on it.
+#[derive(Clone, Debug)]
+pub struct Registrar {
+    root: PathBuf,
+    own: watch::Sender<Listing>,
+    others: watch::Sender<Others>,
+}
+
+/// What the agent knows.
+#[derive(Clone, Debug, Default)]
+struct Others {
+    /// With this node itself.
+    members: Vec<Member>,
+    listings: BTreeMap<NodeId, Arc<Listing>>,
+}
+
+/// How the relay is started and what it is told first.
+#[derive(Debug)]
+pub struct Orders {
+    /// The `homing` binary.
+    pub program: PathBuf,
+    /// Where it logs.
+    pub log: PathBuf,
+    /// What holds for its life.
+    pub settings: Settings,
+    /// Whom other nodes may speak for.
+    pub trust: Vec<Trust>,
+}
+
+impl Registrar {
+    /// Makes the directory of this node below `root`, that of all homes.
+    ///
+    /// # Errors
+    /// When it cannot be made.
+    pub fn new(root: PathBuf, node: &str) -> io::Result<Registrar> {
+        directory::prepare(&root, node)?;
+        let own = watch::Sender::new(Listing { edition: (unix_ms(), 0), ..Listing::default() });
+        Ok(Registrar { root, own, others: watch::Sender::default() })
+    }
+
+    /// Does its work for good. `listings` gets what the other nodes are to hear, `notices` what the users are to.
+    pub async fn run(
+        self,
+        orders: Orders,
+        listings: watch::Sender<Option<Listing>>,
+        notices: mpsc::Sender<Text>,
+    ) {
+        let top = self.root.join(&orders.settings.node_name);
+        let watcher = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).map_err(io::Error::from);
+        let watcher = watcher.and_then(readiness::readable).ok().map(Arc::new);
+        // Nothing is told before it is known: an agent that restarts would take names and connections away.
+        self.scan(top.clone(), watcher.clone()).await;
+        tokio::join!(self.keep_scanning(top, watcher), supervisor::run(&self, &orders, &listings, &notices));
+    }
+
+    /// Takes in who the members are, this node among them.
+    pub fn know(&self, members: Vec<Member>) {
+        self.others.send_if_modified(|others| {
+            if others.members == members {
+                return false;
+            }
+            let has_left = |id: &NodeId| members.iter().all(|member| member.id != *id);
+            for id in others.members.iter().map(|member| member.id).filter(has_left) {
+                others.listings.remove(&id);
+            }
+            others.members = members;
+            true
+        });
+    }
+
+    /// Takes in what another node has told.
+    pub fn hear(&self, node: NodeId, mut listing: Listing) {
+        listing.ports.truncate(PORTS_MAX);
+        self.others.send_modify(|others| {
+            let (born, number) = listing.edition;
+            if others
+                .listings
+                .get(&node)
+                .is_none_or(|known| known.edition.0 != born || known.edition.1 < number)
+            {
+                others.listings.insert(node, Arc::new(listing));
+            }
+        });
+    }
+
+    /// Gives a user his directory: only those of `/etc/passwd` are known beforehand.
+    pub fn admit(&self, uid: u32) {
+        if let Err(error) = directory::admit(&self.root, uid) {
+            tracing::warn!(uid, %error, "a user has no directory for his ports");
+        }
+    }
+
+    /// No event tells that a server has begun to listen at its new file, or has died: so soon after a change, and then each second.
+    async fn keep_scanning(&self, top: PathBuf, watcher: Option<Arc<AsyncFd<OwnedFd>>>) {
+        let mut pause = SCAN_EVERY;
+        loop {
+            let change = async {
+                let Some(watcher) = &watcher else { return sleep(SCAN_EVERY).await };
+                let read = |watcher: &OwnedFd| Ok(rustix::io::read(watcher, &mut [0; 1 << 14])?);
+                // Whatever it says, everything is looked at.
+                let _ = watcher.async_io(Interest::READABLE, read).await;
+            };
+            pause =
+                if timeout(pause, change).await.is_ok() { SCAN_SOON } else { (pause * 4).min(SCAN_EVERY) };
+            self.scan(top.clone(), watcher.clone()).await;
+            sleep(SCAN_SOON).await;
+        }
+    }
+
+    async fn scan(&self, top: PathBuf, watcher: Option<Arc<AsyncFd<OwnedFd>>>) {
+        // A link may lead to a file system that does not answer.
+        if let Ok(ports) =
+            spawn_blocking(move || directory::scan(&top, watcher.as_deref().map(AsyncFd::get_ref))).await
+        {
+            self.revise(|listing| listing.ports = ports);
+        }
+    }
+
+    fn revise(&self, change: impl FnOnce(&mut Listing)) {
+        self.own.send_if_modified(|listing| {
+            let before = listing.clone();
+            change(listing);
+            let is_new = *listing != before;
+            listing.edition.1 += u64::from(is_new);
+            is_new
+        });
+    }
+}
+
+const SCAN_EVERY: Duration = Duration::from_secs(1);
+const SCAN_SOON: Duration = Duration::from_millis(15);

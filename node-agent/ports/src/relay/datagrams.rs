@@ -1,0 +1,165 @@
+//! The mirror of a datagram port. Each sender gets a line, and at the port's home a socket to which the server replies.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::rc::{Rc, Weak};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use migration::sys::messages::{Received, receive};
+use rustix::io::Errno;
+use rustix::net::SocketAddrUnix;
+use tokio::io::Interest;
+use tokio::task::spawn_local;
+use tokio::time::{sleep, timeout};
+
+use super::line::{Heard, Line};
+use super::mirror::Mirror;
+use super::outlet::Outlet;
+use super::ticket::Ticket;
+use super::{export, import};
+use crate::end::{Ending, identify, with_buffer};
+use crate::names::Kind;
+use crate::unix;
+use crate::users::{Party, User};
+use crate::worker::Errand;
+
+/// Sockets without an address are one sender, so what a user's programs send one after the other stays in order.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct Sender {
+    user: User,
+    address: Vec<u8>,
+}
+
+struct Session {
+    outlet: Outlet,
+    ticket: Ticket,
+    used_at: Cell<Instant>,
+}
+
+/// Each lasts until its line ends; the kernel does not tell when a sender is gone.
+#[derive(Default)]
+struct Sessions(HashMap<Sender, Weak<Session>>);
+
+pub(super) async fn serve(mirror: &Rc<Mirror>) {
+    let mut sessions = Sessions::default();
+    let read = |socket: &OwnedFd| {
+        with_buffer(|buffer| {
+            receive(socket.as_fd(), buffer, false)
+                .map(|received| (Bytes::copy_from_slice(&buffer[..received.bytes]), received))
+        })
+    };
+    loop {
+        let sent = match timeout(IDLE_MAX, mirror.socket.async_io(Interest::READABLE, read)).await {
+            Ok(Ok((bytes, received))) => sessions.send(mirror, bytes, received).await,
+            Ok(Err(error)) => Err(error),
+            Err(_) => {
+                sessions.end(|session| session.used_at.get().elapsed() >= IDLE_MAX);
+                Ok(())
+            }
+        };
+        sent.unwrap_or_else(|error| {
+            mirror.relay.note(format!("a datagram to port {} is lost: {error}", mirror.name))
+        });
+    }
+}
+
+impl Sessions {
+    async fn send(&mut self, mirror: &Rc<Mirror>, bytes: Bytes, received: Received) -> io::Result<()> {
+        let from = received.sender.ok_or(io::ErrorKind::InvalidData)?;
+        // A datagram tells no other groups. The one that matters was checked here, and is again at home.
+        let user = User { uid: from.uid, gid: from.gid, groups: vec![mirror.port.gid] };
+        let sender = Sender { user, address: received.address };
+        let session = match self.0.get(&sender).and_then(Weak::upgrade) {
+            Some(session) => session,
+            None => self.begin(mirror, sender, from.pid.unsigned_abs()).await?,
+        };
+        if !session.outlet.room().await {
+            return Err(io::ErrorKind::ConnectionReset.into());
+        }
+        session.outlet.send(bytes, export::all(identify(received.descriptors)?, &session.ticket, false)?);
+        session.used_at.set(Instant::now());
+        Ok(())
+    }
+
+    async fn begin(&mut self, mirror: &Rc<Mirror>, sender: Sender, pid: u32) -> io::Result<Rc<Session>> {
+        if self.0.len() >= SESSIONS_MAX {
+            let oldest =
+                self.0.values().map(|session| Some(session.upgrade()?.used_at.get())).min().flatten();
+            self.end(|session| Some(session.used_at.get()) == oldest);
+        }
+        let client = Party::new(&mirror.relay.settings.node_name, pid, sender.user.clone());
+        let (line, ticket) = mirror.open(client, Kind::Datagram, !sender.address.is_empty()).await?;
+        // Like a right, an address may lead to any service of this node.
+        let session = Rc::new(Session {
+            outlet: line.outlet.clone(),
+            ticket: ticket.for_right()?,
+            used_at: Cell::new(Instant::now()),
+        });
+        self.0.insert(sender.clone(), Rc::downgrade(&session));
+        let (mirror, served) = (Rc::clone(mirror), Rc::clone(&session));
+        spawn_local(async move {
+            // The server's next reply is refused, as it is when a sender of its own node is gone.
+            let _ = served.reply_all(&mirror, &sender, line).await;
+        });
+        Ok(session)
+    }
+
+    fn end(&mut self, is_due: impl Fn(&Session) -> bool) {
+        let due = self.0.extract_if(|_, session| session.upgrade().is_none_or(|session| is_due(&session)));
+        due.filter_map(|(_, session)| session.upgrade())
+            .for_each(|session| session.outlet.end(Ending::Clean));
+    }
+}
+
+impl Drop for Sessions {
+    fn drop(&mut self) {
+        self.end(|_| true);
+    }
+}
+
+impl Session {
+    async fn reply_all(&self, mirror: &Mirror, sender: &Sender, mut line: Line) -> io::Result<()> {
+        while let Heard::Message(bytes, rights) = line.hear().await {
+            let rights = import::all(rights, &self.ticket).await?;
+            let (address, _file) = locate(mirror, sender).await?;
+            // No event tells a socket without a peer that there is room again.
+            while let Err(errno) = unix::send(
+                &mirror.socket,
+                (&bytes, &rights),
+                Some(self.ticket.worker.credentials),
+                Some(&address),
+            ) {
+                if errno != Errno::AGAIN {
+                    return Err(errno.into());
+                }
+                sleep(FULL_PAUSE).await;
+            }
+            line.delivered();
+            self.used_at.set(Instant::now());
+        }
+        Ok(())
+    }
+}
+
+/// The relay is root, and a sender could put a link to any socket in the place of his own.
+async fn locate(mirror: &Mirror, sender: &Sender) -> io::Result<(SocketAddrUnix, Option<OwnedFd>)> {
+    if let [0, name @ ..] = &sender.address[..] {
+        return Ok((SocketAddrUnix::new_abstract_name(name)?, None));
+    }
+    let path = OsStr::from_bytes(sender.address.strip_suffix(&[0]).unwrap_or(&sender.address));
+    let worker = mirror.relay.tickets.worker(&User { groups: Vec::new(), ..sender.user })?;
+    let [file] = worker.ask(Errand::Locate(path.into()), &[]).await?;
+    if rustix::fs::fstat(&file)?.st_uid != sender.user.uid {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    Ok((SocketAddrUnix::new(unix::path_of(&file))?, Some(file)))
+}
+
+const SESSIONS_MAX: usize = 256;
+const IDLE_MAX: Duration = Duration::from_secs(600);
+const FULL_PAUSE: Duration = Duration::from_millis(2);

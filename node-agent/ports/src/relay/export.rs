@@ -1,0 +1,155 @@
+//! Descriptors that a program sends to another node: the relay keeps each, and serves it over a line of its own.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
+use std::rc::{Rc, Weak};
+
+use bytes::Bytes;
+use machine::sockets;
+use migration::sys::readiness;
+use rustix::fs::{Mode, OFlags, fstat};
+use rustix::net::{SocketFlags, accept_with};
+use tokio::io::unix::AsyncFd;
+use tokio::task::{spawn_blocking, spawn_local};
+
+use super::junction::{Junction, Role};
+use super::line::{Heard, Line};
+use super::outlet::{Departure, Outlet};
+use super::protocol::Right;
+use super::splice;
+use super::ticket::Ticket;
+use crate::end::{End, Ending, Object, Shape};
+use crate::names::Kind;
+use crate::unix;
+use crate::users::Party;
+
+pub(super) fn all(
+    rights: Vec<(Object, OwnedFd)>,
+    parent: &Ticket,
+    may_circle: bool,
+) -> io::Result<Vec<Departure>> {
+    let one = |(object, descriptor): (Object, OwnedFd)| -> io::Result<Departure> {
+        let (ticket, right) = (parent.for_right()?, Right { object: object.clone(), leads: false, hops: 0 });
+        Ok(match object {
+            Object::End(shape) => end(descriptor, shape, ticket, may_circle)?,
+            Object::Listener(kind) => (
+                right,
+                Box::new(move |line| {
+                    ticket.run(async move |ticket| listen(descriptor, kind, line, ticket).await)
+                }),
+            ),
+            _ => {
+                (right, Box::new(move |line| ticket.run(async move |_| copy(descriptor.into(), line).await)))
+            }
+        })
+    };
+    rights.into_iter().map(one).collect()
+}
+
+fn end(descriptor: OwnedFd, shape: Shape, ticket: Ticket, may_circle: bool) -> io::Result<Departure> {
+    let id = (fstat(&descriptor)?.st_ino, shape);
+    let opposite = match shape {
+        Shape::Socket(_) => sockets::peer_of(&descriptor).map(|peer| (peer.inode.into(), shape)),
+        Shape::PipeReader => Some((id.0, Shape::PipeWriter)),
+        Shape::PipeWriter => Some((id.0, Shape::PipeReader)),
+    };
+    // Two readers with a byte left unread by each would repeat each other's.
+    let known = ticket.relay.borrowed.borrow().get(&id).and_then(Weak::upgrade);
+    let is_first = known.is_none();
+    let given = known.map_or_else(|| End::new(unshared(descriptor, shape)?, shape).map(Rc::new), Ok)?;
+    ticket.relay.borrowed.borrow_mut().insert(id, Rc::downgrade(&given));
+    let ours = opposite.and_then(|id| ticket.relay.ends.borrow().get(&id)?.upgrade());
+    let ours = ours.filter(|junction| is_first && !junction.role.is_borrowed);
+    let Role { leads, hops, .. } = ours.as_ref().map_or(Role::SERVER, |junction| junction.role);
+    let right =
+        Right { object: Object::End(shape), leads, hops: if may_circle { next_hop(hops)? } else { 0 } };
+    let ours = ours.as_ref().map(Rc::downgrade).unwrap_or_default();
+    let start = move |line| match ours.upgrade() {
+        Some(junction) => drop(spawn_local(splice::onto(junction, given, line, ticket))),
+        None => lend(given, line, ticket, !leads),
+    };
+    Ok((right, Box::new(start)))
+}
+
+/// Whether a pipe waits is shared by all copies of a descriptor, so it is opened anew.
+fn unshared(descriptor: OwnedFd, shape: Shape) -> io::Result<OwnedFd> {
+    let access = match shape {
+        Shape::Socket(_) => return Ok(descriptor),
+        Shape::PipeReader => OFlags::RDONLY,
+        Shape::PipeWriter => OFlags::WRONLY,
+    };
+    Ok(rustix::fs::open(
+        unix::path_of(&descriptor),
+        access | OFlags::NONBLOCK | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?)
+}
+
+pub(super) fn lend(given: Rc<End>, line: Line, ticket: Ticket, leads: bool) {
+    Junction::start(given, line, ticket, Role { leads, hops: 0, is_borrowed: true });
+}
+
+/// Ends that were sent through each other would go round for ever.
+pub(super) fn next_hop(hops: u8) -> io::Result<u8> {
+    let circles = || {
+        io::Error::other(format!(
+            "a descriptor went from node to node {HOPS_MAX} times and reached no program"
+        ))
+    };
+    (hops < HOPS_MAX).then(|| hops + 1).ok_or_else(circles)
+}
+
+async fn copy(memory: File, line: Line) -> io::Result<()> {
+    let mut offset = 0;
+    while line.outlet.room().await {
+        let mut piece = vec![0; PIECE_BYTES];
+        let count @ 1.. = memory.read_at(&mut piece, offset)? else { break };
+        piece.truncate(count);
+        line.outlet.send(piece.into(), Vec::new());
+        offset += count as u64;
+    }
+    line.outlet.end(Ending::Clean);
+    Ok(())
+}
+
+/// Accepts for whoever has the listener now, until he closes it.
+async fn listen(listener: OwnedFd, kind: Kind, mut line: Line, ticket: &Ticket) -> io::Result<()> {
+    let (listener, outlet) = (readiness::readable(listener)?, line.outlet.clone());
+    tokio::select! {
+        () = async { while let Heard::Word(_) = line.hear().await {} } => Ok(()),
+        failed = accept_all(&listener, kind, &outlet, ticket) => failed,
+    }
+}
+
+async fn accept_all(
+    listener: &AsyncFd<OwnedFd>,
+    kind: Kind,
+    outlet: &Outlet,
+    parent: &Ticket,
+) -> io::Result<()> {
+    while outlet.room().await {
+        while !unix::is_readable(listener) {
+            listener.readable().await?.clear_ready();
+        }
+        // Whether it waits is up to a program that has kept a copy.
+        let copy = listener.get_ref().try_clone()?;
+        let connection = match spawn_blocking(move || accept_with(copy, SocketFlags::CLOEXEC)).await? {
+            Err(rustix::io::Errno::AGAIN) => continue,
+            accepted => accepted?,
+        };
+        let client = Party::behind(&connection, &parent.relay.settings.node_name)?;
+        let end = Rc::new(End::new(connection, Shape::Socket(kind))?);
+        let Ok(ticket) = parent.for_right().inspect_err(|error| parent.complain(error)) else { continue };
+        let right = Right { object: Object::Accepted(client), leads: false, hops: 0 };
+        outlet.send(
+            Bytes::new(),
+            vec![(right, Box::new(move |line| Junction::start(end, line, ticket, Role::CLIENT)))],
+        );
+    }
+    Ok(())
+}
+
+const HOPS_MAX: u8 = 64;
+const PIECE_BYTES: usize = 256 << 10;

@@ -1,0 +1,134 @@
+//! What other relays ask of this node's ports.
+
+use std::collections::HashMap;
+use std::fs;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::rc::Rc;
+
+use machine::{proc, sockets};
+use rustix::net::SocketAddrUnix;
+use tokio::task::spawn_blocking;
+
+use super::Relay;
+use super::junction::{Junction, Role};
+use super::line::Line;
+use super::link::Stream;
+use super::protocol::Opening;
+use super::ticket::Ticket;
+use crate::control::Usage;
+use crate::end::{End, Shape};
+use crate::names::{Kind, Name};
+use crate::unix;
+use crate::users::{Party, User};
+use crate::worker::Errand;
+
+pub(super) async fn answer(relay: Rc<Relay>, opening: Opening, mut stream: Stream) {
+    match opening {
+        Opening::Connect { name, kind, client, has_address } => {
+            let (line, port) = (Line::new(stream), format!("{}/{name}", relay.settings.node_name));
+            let joined = async {
+                let ticket = relay.admit(relay.tickets.traffic(port.clone()), line.node(), &client.user)?;
+                if !relay.nodes.own_names(relay.settings.node_id).contains(&name) {
+                    return Err(io::Error::from_raw_os_error(libc::ENOENT));
+                }
+                let [file] =
+                    ticket.worker.ask(Errand::Locate(relay.settings.root.join(&port).into()), &[]).await?;
+                let socket = unix::socket(kind)?;
+                if has_address {
+                    // The kernel chooses one, to which the server can reply.
+                    rustix::net::bind(&socket, &SocketAddrUnix::new_unnamed())?;
+                }
+                join(socket, kind, &file, (client, line), ticket).await
+            };
+            joined.await.unwrap_or_else(|error| relay.complain(&port, &error));
+        }
+        Opening::Shortcut(token) => {
+            let offer = relay.offers.borrow_mut().remove(&token);
+            // If its line has ended, the other end hears that the old way.
+            let _ = offer.map(|offer| offer.send(stream).is_ok());
+        }
+        Opening::Usage => {
+            for port in usage(&relay).await {
+                if stream.0.frames.send(&port, &[]).await.is_err() {
+                    return;
+                }
+            }
+        }
+        Opening::Right { .. } => {}
+    }
+}
+
+/// Connects `socket` to the server at `file`, as the client would.
+pub(super) async fn join(
+    socket: OwnedFd,
+    kind: Kind,
+    file: &OwnedFd,
+    (client, line): (Party, Line),
+    mut ticket: Ticket,
+) -> io::Result<()> {
+    // Before the server can ask; and the node is the one that has proved it.
+    ticket.name_client(
+        rustix::fs::fstat(&socket)?.st_ino,
+        Party { node: line.node().into(), user: client.user.here(), ..client },
+    );
+    ticket.worker.connect(&socket, file).await?;
+    Junction::start(Rc::new(End::new(socket, Shape::Socket(kind))?), line, ticket, Role::SERVER);
+    Ok(())
+}
+
+/// Reads the descriptors of all processes, so it is done only for somebody who looks, and for one at a time.
+pub(super) async fn usage(relay: &Relay) -> HashMap<Name, Usage> {
+    let _alone = relay.looking.lock().await;
+    let (node, names) = (relay.settings.node_name.clone(), relay.nodes.own_names(relay.settings.node_id));
+    let rate = |name: Name| (relay.tickets.traffic(format!("{node}/{name}")).messages_per_s.get(), name);
+    let rates: Vec<_> = names.into_iter().map(rate).collect();
+    let (top, afar) = (relay.settings.root.join(&node), relay.tickets.clients.borrow().clone());
+    let look = move || {
+        let (sockets, mut holders) = (sockets::all(), holders(&node));
+        holders.extend(afar);
+        let holder = |inode: u32| holders.get(&inode.into()).cloned();
+        let one = |(messages_per_s, name): (u64, Name)| {
+            let file = top
+                .join(name.path())
+                .metadata()
+                .map(|file| sockets::File::new(file.dev(), file.ino()))
+                .ok()?;
+            let ours: Vec<_> = sockets.iter().filter(|socket| socket.file == Some(file)).collect();
+            let server =
+                ours.iter().max_by_key(|socket| socket.backlog).and_then(|socket| holder(socket.inode));
+            let mut inodes: Vec<_> = ours.iter().map(|socket| Some(socket.inode)).collect();
+            inodes.sort_unstable();
+            let clients = sockets.iter().filter(|socket| inodes.binary_search(&socket.peer).is_ok());
+            Some((
+                name,
+                Usage {
+                    server,
+                    clients: clients.filter_map(|socket| holder(socket.inode)).collect(),
+                    messages_per_s,
+                },
+            ))
+        };
+        rates.into_iter().filter_map(one).collect()
+    };
+    spawn_blocking(look).await.unwrap_or_default()
+}
+
+/// The oldest process that holds each socket, by its inode.
+fn holders(node: &str) -> HashMap<u64, Party> {
+    let (mut holders, mut processes) = (HashMap::new(), proc::processes());
+    processes.sort_by_key(|process| process.start_ticks);
+    for process in processes {
+        let user = User { uid: process.uids[1], gid: process.gids[1], groups: Vec::new() };
+        let party = Party { node: node.into(), pid: process.pid, program: process.comm.into(), user };
+        let descriptors = fs::read_dir(format!("/proc/{}/fd", process.pid)).into_iter().flatten().flatten();
+        let inode = |entry: fs::DirEntry| {
+            entry.path().read_link().ok()?.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+        };
+        for inode in descriptors.filter_map(inode) {
+            holders.entry(inode).or_insert_with(|| party.clone());
+        }
+    }
+    holders
+}

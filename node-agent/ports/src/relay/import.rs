@@ -1,0 +1,120 @@
+//! Descriptors that come from another node: the program gets one of the same kind, whose other end is the relay's.
+
+use std::fs::{self, File};
+use std::io::{self, Seek, SeekFrom, Write};
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::time::Duration;
+
+use homing_port::{BODY_BYTES_MAX, SEALS};
+use rustix::fs::{MemfdFlags, Mode, fchown, fcntl_add_seals, memfd_create};
+use rustix::io::ioctl_fionbio;
+use rustix::pipe::{PipeFlags, pipe_with};
+use tokio::time::sleep;
+
+use super::home;
+use super::junction::{Junction, Role};
+use super::line::{Heard, Line};
+use super::protocol::Right;
+use super::ticket::Ticket;
+use crate::end::{End, Ending, Object, Shape};
+use crate::names::Kind;
+use crate::unix;
+use crate::worker::Errand;
+
+pub(super) async fn all(rights: Vec<(Right, Line)>, parent: &Ticket) -> io::Result<Vec<OwnedFd>> {
+    let mut descriptors = Vec::new();
+    for (Right { object, leads, hops }, line) in rights {
+        let ticket = parent.for_right()?;
+        descriptors.push(match object {
+            Object::End(shape) => {
+                let (ours, theirs) = ends(shape, &ticket).await?;
+                Junction::start(Rc::new(ours), line, ticket, Role { leads, hops, is_borrowed: false });
+                theirs
+            }
+            Object::Listener(kind) => listener(kind, line, ticket).await?,
+            Object::Memory { position } => memory(position, line).await?,
+            Object::Accepted(_) => return Err(io::ErrorKind::InvalidData.into()),
+        });
+    }
+    Ok(descriptors)
+}
+
+/// The relay's, and the program's, which has this shape.
+async fn ends(shape: Shape, ticket: &Ticket) -> io::Result<(End, OwnedFd)> {
+    let (ours, theirs, opposite) = match shape {
+        Shape::Socket(kind) => {
+            let [ours, theirs] = ticket.worker.ask(Errand::Pair(kind), &[]).await?;
+            let end = End::new(ours, shape)?;
+            // Something to leave unread, so that also a program that never sends can be reset.
+            unix::send(&theirs, (&[0], &[]), None, None)?;
+            end.try_read()?;
+            return Ok((end, theirs));
+        }
+        Shape::PipeReader => {
+            pipe_with(PipeFlags::CLOEXEC).map(|(reader, writer)| (writer, reader, Shape::PipeWriter))?
+        }
+        // In packets, so that a short write stays whole among those of other writers.
+        Shape::PipeWriter => pipe_with(PipeFlags::CLOEXEC | PipeFlags::DIRECT)
+            .map(|(reader, writer)| (reader, writer, Shape::PipeReader))?,
+    };
+    ioctl_fionbio(&ours, true)?;
+    // For `/dev/stdin` and its like, which open it anew.
+    fchown(&ours, Some(ticket.worker.credentials.uid), None)?;
+    Ok((End::new(ours, opposite)?, theirs))
+}
+
+async fn memory(position: u64, mut line: Line) -> io::Result<OwnedFd> {
+    let mut memory =
+        File::from(memfd_create("homing-port", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
+    loop {
+        match line.hear().await {
+            Heard::Message(bytes, _) if memory.stream_position()? < BODY_BYTES_MAX => {
+                memory.write_all(&bytes)?
+            }
+            Heard::Word(_) => {}
+            Heard::End(Ending::Clean) => break,
+            _ => return Err(io::Error::other("a memfd has come only in part")),
+        }
+    }
+    fcntl_add_seals(&memory, SEALS)?;
+    memory.seek(SeekFrom::Start(position))?;
+    Ok(memory.into())
+}
+
+/// One without a name, to which the relay alone connects.
+async fn listener(kind: Kind, line: Line, ticket: Ticket) -> io::Result<OwnedFd> {
+    let path = ticket.relay.settings.root.join(".listener");
+    let (listener, file) = (unix::bound(kind, &path)?, unix::locate(&path)?);
+    fs::remove_file(&path)?;
+    rustix::fs::chmod(unix::path_of(&file), Mode::from_raw_mode(0o666))?;
+    let [] = ticket.worker.ask(Errand::Listen, &[&listener]).await?;
+    ioctl_fionbio(&listener, false)?;
+    ticket.run(async move |ticket| {
+        tokio::select! {
+            () = async { while unix::probe(&unix::path_of(&file)).is_some() { sleep(PROBE_EVERY).await } } => {}
+            () = connect_all(line, kind, &file, ticket) => {}
+        }
+        Ok(())
+    });
+    Ok(listener)
+}
+
+async fn connect_all(mut line: Line, kind: Kind, file: &OwnedFd, parent: &Ticket) {
+    loop {
+        let accepted = match line.hear().await {
+            Heard::Message(_, mut rights) => rights.pop(),
+            Heard::Word(_) => continue,
+            Heard::End(_) => None,
+        };
+        let Some((Right { object: Object::Accepted(client), .. }, line)) = accepted else { return };
+        let joined = async {
+            let ticket = parent.relay.admit(Rc::clone(&parent.port), line.node(), &client.user)?;
+            home::join(unix::socket(kind)?, kind, file, (client, line), ticket).await
+        };
+        joined.await.unwrap_or_else(|error| parent.complain(&error));
+    }
+}
+
+/// No event tells that a listener was closed.
+const PROBE_EVERY: Duration = Duration::from_millis(500);

@@ -1,0 +1,163 @@
+//! A junction joins an end to a line: what the program sends goes up the line, what comes down is given to the program.
+
+use std::cell::Cell;
+use std::io;
+use std::ops::ControlFlow;
+use std::rc::Rc;
+
+use rustix::net::Shutdown;
+use tokio::sync::{Mutex, watch};
+use tokio::task::spawn_local;
+
+use super::line::{Heard, Line};
+use super::outlet::Outlet;
+use super::protocol::Frame;
+use super::ticket::Ticket;
+use super::{export, import, splice};
+use crate::end::{End, Ending, Read};
+
+pub(super) struct Junction {
+    pub(super) end: Rc<End>,
+    pub(super) outlet: Outlet,
+    pub(super) ticket: Ticket,
+    pub(super) role: Role,
+    pub(super) state: watch::Sender<State>,
+    /// Where the line goes on once the program has sent its end to another node. Locked while a message is delivered.
+    pub(super) onward: Mutex<Option<Outlet>>,
+    /// From then on the program's close does not end the line.
+    pub(super) is_spliced: Cell<bool>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Role {
+    /// It makes the offers of shortcuts; the other end of the line does not.
+    pub(super) leads: bool,
+    /// Those of the right as which it came.
+    pub(super) hops: u8,
+    /// A program gave the end away, and may have kept a copy. Otherwise the relay has made it.
+    pub(super) is_borrowed: bool,
+}
+
+impl Role {
+    pub(super) const CLIENT: Role = Role { leads: true, hops: 0, is_borrowed: false };
+    pub(super) const SERVER: Role = Role { leads: false, ..Role::CLIENT };
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Open,
+    /// By the program, and all that it has sent is on the line.
+    Closed,
+    Over,
+}
+
+impl Junction {
+    pub(super) fn start(end: Rc<End>, line: Line, ticket: Ticket, role: Role) {
+        let (outlet, state) = (line.outlet.clone(), watch::Sender::new(State::Open));
+        let junction = Rc::new(Junction {
+            end,
+            outlet,
+            ticket,
+            role,
+            state,
+            onward: Mutex::new(None),
+            is_spliced: Cell::new(false),
+        });
+        junction.ticket.relay.ends.borrow_mut().insert(junction.end.id, Rc::downgrade(&junction));
+        spawn_local(async move {
+            let up = async {
+                junction.up().await?;
+                std::future::pending().await
+            };
+            let ended = tokio::select! {
+                failed = up => failed,
+                ended = junction.down(line) => ended,
+            };
+            junction.state.send_replace(State::Over);
+            if let Err(error) = ended {
+                junction.ticket.complain(&error);
+                junction.outlet.end(Ending::Reset);
+                junction.onward.lock().await.iter().for_each(|onward| onward.end(Ending::Reset));
+            }
+        });
+    }
+
+    async fn up(&self) -> io::Result<()> {
+        let mut is_whole = false;
+        while !is_whole && self.outlet.room().await {
+            is_whole = !self.send(self.end.read().await?, &self.outlet, self.role.is_borrowed)?;
+        }
+        if !is_whole {
+            self.end.shut(Shutdown::Read);
+        } else if !self.end.is_closed() {
+            self.outlet.say(Frame::HalfClose);
+        }
+        let ending = self.end.closed().await?;
+        if is_whole {
+            // With both directions shut the program may still be reading.
+            self.end.release()?;
+        }
+        if !self.is_spliced.get() {
+            self.outlet.end(ending);
+        }
+        self.state.send_replace(State::Closed);
+        Ok(())
+    }
+
+    /// False behind the last message. `may_circle`: a relay may have put it where it was read.
+    pub(super) fn send(&self, read: Read, to: &Outlet, may_circle: bool) -> io::Result<bool> {
+        let Read::Message(bytes, rights) = read else { return Ok(false) };
+        to.send(bytes, export::all(rights, &self.ticket, may_circle)?);
+        self.ticket.count();
+        Ok(true)
+    }
+
+    async fn down(&self, mut line: Line) -> io::Result<()> {
+        loop {
+            let heard = line.hear().await;
+            let onward = self.onward.lock().await;
+            let is_bare = *self.state.borrow() == State::Closed;
+            let flow = match &*onward {
+                Some(onward) => splice::pass_on(heard, &line, onward, &self.ticket, is_bare).await,
+                None => self.deliver(heard, &mut line).await?,
+            };
+            match flow {
+                ControlFlow::Continue(()) => {}
+                ControlFlow::Break(Some(ending)) => {
+                    onward.iter().for_each(|onward| onward.end(ending));
+                    return if ending == Ending::Clean { self.end.release() } else { Ok(()) };
+                }
+                ControlFlow::Break(None) => break,
+            }
+        }
+        // The sender hears of it at once, not behind all that is still to go up.
+        drop(line);
+        // The sender of the state is this junction's.
+        let _ = self.state.subscribe().wait_for(|state| *state != State::Open).await;
+        Ok(())
+    }
+
+    /// Breaks with the ending of the line, or without one if nobody is left to hear it.
+    async fn deliver(&self, heard: Heard, line: &mut Line) -> io::Result<ControlFlow<Option<Ending>>> {
+        match heard {
+            Heard::Message(bytes, rights) => {
+                let rights = import::all(rights, &self.ticket).await?;
+                if self.end.write(&bytes, rights, Some(self.ticket.worker.credentials)).await? {
+                    line.delivered();
+                    self.ticket.count();
+                } else if self.end.is_closed() {
+                    return Ok(ControlFlow::Break(None));
+                } else if self.outlet.ledger().is_first_loss() {
+                    self.outlet.say(Frame::StopReading);
+                }
+            }
+            Heard::Word(Frame::Route(route)) => {
+                line.reroute(&self.ticket.relay, route, self.role.leads).await
+            }
+            Heard::Word(Frame::HalfClose) => self.end.shut(Shutdown::Write),
+            Heard::Word(_) => self.end.shut(Shutdown::Read),
+            Heard::End(ending) => return Ok(ControlFlow::Break(Some(ending))),
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+}

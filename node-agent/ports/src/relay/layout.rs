@@ -1,0 +1,118 @@
+//! Which files a node has for the ports of the others: a pure result of what it knows.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use machine::config::node_name;
+use transport::NodeId;
+
+use super::nodes::Node;
+use crate::names::{ALL, ANY, Port};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum File {
+    Socket(NodeId, Port),
+    /// To this path below the directory of all homes.
+    Link(PathBuf),
+}
+
+/// By their paths below the directory of all homes. None lies below another one, so none is made through a link.
+pub(super) fn of<'a>(
+    nodes: impl Iterator<Item = &'a Node>,
+    (me, own_name): (NodeId, &str),
+) -> BTreeMap<PathBuf, File> {
+    let (mut files, mut servers) = (BTreeMap::new(), Vec::new());
+    for Node { member, listing, is_lost, .. } in nodes {
+        let is_own = member.id == me;
+        if node_name(&member.name).is_err()
+            || [ANY, ALL].contains(&&*member.name)
+            || member.name == own_name && !is_own
+        {
+            continue;
+        }
+        for port in &listing.ports {
+            let (path, kind) =
+                (Path::new(&member.name).join(port.name.path()), port.kind.filter(|_| !is_lost));
+            if !is_own {
+                files.insert(
+                    path.clone(),
+                    File::Socket(member.id, Port { kind, is_busy: false, ..port.clone() }),
+                );
+            }
+            if kind.is_some() {
+                files.insert(
+                    Path::new(ALL).join(port.name.path()).join(&member.name),
+                    File::Link(path.clone()),
+                );
+                // Among equals each node has its own favourite.
+                let rank = (
+                    member.distance.is_none(),
+                    port.is_busy,
+                    !is_own,
+                    member.distance,
+                    member.id.0[0] ^ me.0[0],
+                );
+                servers.push((rank, &port.name, path));
+            }
+        }
+    }
+    servers.sort();
+    for (_, name, path) in servers {
+        files.entry(Path::new(ANY).join(name.path())).or_insert(File::Link(path));
+    }
+    let mut above = PathBuf::from(own_name);
+    files.retain(|path, _| {
+        let is_free = !path.starts_with(&above) && !path.starts_with(own_name);
+        if is_free {
+            above.clone_from(path);
+        }
+        is_free
+    });
+    files
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::Member;
+    use crate::names::Kind;
+
+    fn node(number: u8, name: &str, port: &str) -> Node {
+        let (id, distance) = (NodeId([number; 32]), Some(number.into()));
+        let mut node = Node::new(Member { id, name: name.into(), ip: [10, 0, 0, number].into(), distance });
+        let (name, kind) = (port.to_owned().try_into().unwrap(), Some(Kind::Stream));
+        node.listing.ports = vec![Port { name, kind, inode: 1, uid: 0, gid: 0, mode: 0o777, is_busy: false }];
+        node
+    }
+
+    fn at_n1(nodes: &[Node]) -> BTreeMap<PathBuf, File> {
+        of(nodes.iter(), (NodeId([1; 32]), "n1"))
+    }
+
+    #[test]
+    fn any_is_the_nearest_server_that_is_idle() {
+        let mut nodes = [node(1, "n1", "db"), node(2, "n2", "db"), node(3, "n3", "db")];
+        let is_any =
+            |nodes: &[Node], path: &str| at_n1(nodes)[Path::new("any/db")] == File::Link(path.into());
+        assert!(is_any(&nodes, "n1/db"));
+        nodes[0].listing.ports[0].is_busy = true;
+        assert!(is_any(&nodes, "n2/db"));
+        nodes[1].listing.ports[0].kind = None;
+        assert!(is_any(&nodes, "n3/db"));
+        nodes[2].member.distance = None;
+        assert!(is_any(&nodes, "n1/db"));
+    }
+
+    #[test]
+    fn nothing_is_made_below_a_link_or_among_the_own_ports() {
+        let nodes = [
+            node(1, "n1", "a"),
+            node(2, "n2", "a/b"),
+            node(3, "n1", "c"),
+            node(4, "..", "d"),
+            node(5, "home", "e"),
+        ];
+        let paths: Vec<PathBuf> = at_n1(&nodes).into_keys().collect();
+        assert_eq!(paths, ["all/a/b/n2", "all/a/n1", "any/a", "n2/a/b"].map(PathBuf::from));
+    }
+}

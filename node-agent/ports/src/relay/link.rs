@@ -1,0 +1,127 @@
+//! The QUIC connection to another relay, and its streams.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use rangemap::RangeInclusiveSet;
+use tokio::sync::Notify;
+use tokio::task::spawn_local;
+use tokio::time::timeout;
+use transport::channel::Channel;
+use transport::endpoint::Connection;
+use transport::frame::{FrameReceiver, FrameSender};
+
+use super::protocol::Opening;
+use crate::control::Member;
+
+pub(super) struct Link {
+    pub(super) connection: Connection,
+    /// As it was known when the link was made.
+    pub(super) node: Member,
+    next_number: Cell<u64>,
+    /// Streams of rights whose message was not read yet, by their parent's number and their own.
+    unclaimed: RefCell<HashMap<(u64, u64), Stream>>,
+    arrived: Notify,
+    /// Streams that nobody reads any more: their rights will never be claimed.
+    ended: RefCell<RangeInclusiveSet<u64>>,
+}
+
+pub(super) type Stream = (Sending, Receiving);
+
+pub(super) struct Sending {
+    link: Rc<Link>,
+    number: u64,
+    pub(super) frames: FrameSender,
+}
+
+pub(super) struct Receiving {
+    pub(super) link: Rc<Link>,
+    number: u64,
+    pub(super) frames: FrameReceiver,
+}
+
+impl Link {
+    pub(super) fn new(connection: Connection, node: Member, was_dialled: bool) -> Rc<Link> {
+        let next_number = Cell::new(u64::from(was_dialled) << 63);
+        Rc::new(Link {
+            connection,
+            node,
+            next_number,
+            unclaimed: RefCell::default(),
+            arrived: Notify::new(),
+            ended: RefCell::default(),
+        })
+    }
+
+    pub(super) async fn open(self: &Rc<Link>, opening: Opening) -> io::Result<Stream> {
+        let full = |_| io::Error::other(format!("too many connections go to {}", self.node.name));
+        let opened = timeout(STREAM_WAIT_MAX, self.connection.open(Channel::Ports)).await.map_err(full)?;
+        let (mut sender, receiver) = opened.map_err(io::Error::other)?;
+        let number = self.next_number.replace(self.next_number.get() + 1);
+        sender.send(&(number, opening), &[]).await.map_err(io::Error::other)?;
+        Ok(self.stream(number, sender, receiver))
+    }
+
+    /// Takes the streams that the other relay opens, until the link is over.
+    pub(super) async fn serve(self: &Rc<Link>, take: impl Fn(Opening, Stream) + Clone + 'static) {
+        while let Some((_, sender, mut receiver)) = self.connection.accept().await {
+            let (link, take) = (Rc::clone(self), take.clone());
+            spawn_local(async move {
+                let Ok(Some(((number, opening), _))) = receiver.recv::<(u64, Opening)>().await else {
+                    return;
+                };
+                let stream = link.stream(number, sender, receiver);
+                let Opening::Right { parent } = opening else { return take(opening, stream) };
+                if !link.ended.borrow().contains(&parent) && link.connection.end().is_none() {
+                    let _repeated = link.unclaimed.borrow_mut().insert((parent, number), stream);
+                    link.arrived.notify_waiters();
+                }
+            });
+        }
+        drop(self.unclaimed.take());
+        self.arrived.notify_waiters();
+    }
+
+    fn stream(self: &Rc<Link>, number: u64, sender: FrameSender, receiver: FrameReceiver) -> Stream {
+        (
+            Sending { link: Rc::clone(self), number, frames: sender },
+            Receiving { link: Rc::clone(self), number, frames: receiver },
+        )
+    }
+}
+
+impl Sending {
+    /// A stream for a right that the next message names by this number.
+    pub(super) async fn branch(&self) -> io::Result<(u64, Stream)> {
+        let stream = self.link.open(Opening::Right { parent: self.number }).await?;
+        Ok((stream.0.number, stream))
+    }
+}
+
+impl Receiving {
+    /// The stream of a right that the last message has named; `None` if the link is over.
+    pub(super) async fn claim(&self, number: u64) -> Option<Stream> {
+        loop {
+            let stream = self.link.unclaimed.borrow_mut().remove(&(self.number, number));
+            if stream.is_some() || self.link.connection.end().is_some() {
+                return stream;
+            }
+            self.link.arrived.notified().await;
+        }
+    }
+}
+
+impl Drop for Receiving {
+    fn drop(&mut self) {
+        self.link.ended.borrow_mut().insert(self.number..=self.number);
+        // Dropped behind the borrow, since each of them comes here, too.
+        let _orphans: Vec<_> =
+            self.link.unclaimed.borrow_mut().extract_if(|(parent, _), _| *parent == self.number).collect();
+    }
+}
+
+/// For a place among the streams of a link.
+const STREAM_WAIT_MAX: Duration = Duration::from_secs(10);

@@ -1,0 +1,178 @@
+//! The nodes as the agent has told them, and the links to their relays.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Mutex, Notify};
+use tokio::task::spawn_local;
+use tokio::time::{sleep, timeout};
+use transport::endpoint::{CODE_DONE, Connection, Peer};
+use transport::{KeyHash, NodeId};
+
+use super::link::{Link, Stream};
+use super::protocol::Opening;
+use super::{Relay, home};
+use crate::control::{Member, ToRelay};
+use crate::names::{Listing, Name};
+
+#[derive(Default)]
+pub(super) struct Nodes {
+    pub(super) known: RefCell<BTreeMap<NodeId, Node>>,
+    pub(super) changed: Notify,
+}
+
+pub(super) struct Node {
+    pub(super) member: Member,
+    pub(super) listing: Listing,
+    /// Neither its agent nor its relay has answered for the lease.
+    pub(super) is_lost: bool,
+    heard_at: Instant,
+    links: Vec<Rc<Link>>,
+    dialling: Rc<Mutex<()>>,
+}
+
+impl Node {
+    pub(super) fn new(member: Member) -> Node {
+        Node {
+            member,
+            listing: Listing::default(),
+            is_lost: false,
+            heard_at: Instant::now(),
+            links: Vec::new(),
+            dialling: Rc::default(),
+        }
+    }
+
+    fn key(&self) -> Option<KeyHash> {
+        self.listing.relay.map(|contact| contact.key)
+    }
+}
+
+impl Nodes {
+    pub(super) fn own_names(&self, me: NodeId) -> Vec<Name> {
+        self.known
+            .borrow()
+            .get(&me)
+            .iter()
+            .flat_map(|node| &node.listing.ports)
+            .map(|port| port.name.clone())
+            .collect()
+    }
+
+    /// Once a second; false if no node has a port.
+    pub(super) fn tidy(&self, lease: Duration) -> bool {
+        let mut known = self.known.borrow_mut();
+        for node in known.values_mut() {
+            node.links.retain(|link| link.connection.end().is_none());
+            if node.member.distance.is_some() {
+                node.heard_at = Instant::now();
+            }
+            let is_lost = node.heard_at.elapsed() > lease && node.links.is_empty();
+            if std::mem::replace(&mut node.is_lost, is_lost) != is_lost {
+                self.changed.notify_one();
+            }
+        }
+        known.values().any(|node| node.listing.needs_relays())
+    }
+}
+
+impl Relay {
+    pub(super) fn learn(&self, news: ToRelay) {
+        let mut known = self.nodes.known.borrow_mut();
+        match news {
+            ToRelay::Members(ids) => {
+                known.extract_if(.., |id, _| !ids.contains(id)).for_each(|(_, node)| self.hang_up(&node))
+            }
+            ToRelay::Node(member, listing) => {
+                let key = listing.as_ref().and_then(|listing| listing.relay).map(|contact| contact.key);
+                let is_anothers = key.is_some()
+                    && known.values().any(|node| node.member.id != member.id && node.key() == key);
+                let node = known.entry(member.id).or_insert_with(|| Node::new(member.clone()));
+                node.member = member;
+                if let Some(listing) = listing.filter(|_| !is_anothers) {
+                    if node.key() != key {
+                        self.hang_up(node);
+                        key.into_iter().for_each(|key| self.endpoint.allow(key));
+                    }
+                    node.listing = listing;
+                }
+            }
+        }
+        self.nodes.changed.notify_one();
+    }
+
+    /// Its connections are reset at once, not after the lease.
+    fn hang_up(&self, node: &Node) {
+        node.key().into_iter().for_each(|key| self.endpoint.disallow(key));
+        node.links.iter().for_each(|link| link.connection.close(CODE_DONE, "its relay is gone"));
+    }
+
+    pub(super) async fn accept_links(self: &Rc<Relay>) {
+        while let Some(connection) = self.endpoint.accept().await {
+            self.adopt(connection, false);
+        }
+    }
+
+    /// Opens a stream to the relay of a node, which may be this one.
+    pub(super) async fn open(self: &Rc<Relay>, node: NodeId, opening: Opening) -> io::Result<Stream> {
+        // It may be starting, or not have heard of our key yet.
+        let link = async {
+            loop {
+                match self.link(node).await {
+                    Some(link) => return link,
+                    None => sleep(DIAL_AGAIN).await,
+                }
+            }
+        };
+        let silent =
+            |_| io::Error::other("the relay of its home does not answer; homing doctor tries the way there");
+        timeout(DIAL_MAX, link).await.map_err(silent)?.open(opening).await
+    }
+
+    async fn link(self: &Rc<Relay>, id: NodeId) -> Option<Rc<Link>> {
+        let dialling = Rc::clone(&self.nodes.known.borrow().get(&id)?.dialling);
+        let _alone = dialling.lock().await;
+        let (ip, contact) = {
+            let known = self.nodes.known.borrow();
+            let node = known.get(&id)?;
+            let is_current =
+                |link: &&Rc<Link>| link.connection.end().is_none() && link.node.ip == node.member.ip;
+            if let Some(link) = node.links.iter().rfind(is_current) {
+                return Some(Rc::clone(link));
+            }
+            (node.member.ip, node.listing.relay?)
+        };
+        let ip = match self.endpoint.local_addr().ip() {
+            _ if id != self.settings.node_id => ip,
+            own if own.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+            own => own,
+        };
+        let connection =
+            timeout(ATTEMPT_MAX, self.endpoint.connect(SocketAddr::new(ip, contact.udp_port), contact.key));
+        self.adopt(connection.await.ok()?.ok()?, true)
+    }
+
+    fn adopt(self: &Rc<Relay>, connection: Connection, was_dialled: bool) -> Option<Rc<Link>> {
+        let mut known = self.nodes.known.borrow_mut();
+        let node =
+            known.values_mut().find(|node| node.key().map(Peer::Warden).as_ref() == Some(connection.peer()));
+        let node = node.filter(|node| node.links.len() < LINKS_PER_NODE_MAX)?;
+        let link = Link::new(connection, node.member.clone(), was_dialled);
+        node.links.push(Rc::clone(&link));
+        let (relay, served) = (Rc::clone(self), Rc::clone(&link));
+        let take = move |opening, stream| drop(spawn_local(home::answer(Rc::clone(&relay), opening, stream)));
+        spawn_local(async move { served.serve(take).await });
+        Some(link)
+    }
+}
+
+const DIAL_MAX: Duration = Duration::from_secs(15);
+const ATTEMPT_MAX: Duration = Duration::from_secs(3);
+const DIAL_AGAIN: Duration = Duration::from_millis(50);
+
+/// Both may dial, and either may get another address.
+const LINKS_PER_NODE_MAX: usize = 8;

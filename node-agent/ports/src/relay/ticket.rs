@@ -1,0 +1,176 @@
+//! What each connection has of the relay: a place in its user's budget, and the worker in whose name it speaks.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::io;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use machine::proc::user_name;
+use tokio::task::spawn_local;
+
+use super::Relay;
+use crate::users::{Party, User};
+use crate::worker::Worker;
+
+pub(super) struct Ticket {
+    pub(super) relay: Rc<Relay>,
+    pub(super) port: Rc<Traffic>,
+    /// Stands for the program at the other node.
+    pub(super) worker: Rc<Worker>,
+    /// The same for rights, which may lead to any service of this node.
+    bearer: User,
+    /// The client's.
+    uid: u32,
+    /// The socket for which `who` names the client.
+    inode: Option<u64>,
+}
+
+/// What goes through the relay for one port.
+#[derive(Default)]
+pub(super) struct Traffic {
+    /// `HOME/NAME`.
+    pub(super) name: String,
+    messages: Cell<u64>,
+    pub(super) messages_per_s: Cell<u64>,
+}
+
+/// What is given out.
+#[derive(Default)]
+pub(super) struct Tickets {
+    by_user: RefCell<HashMap<u32, usize>>,
+    /// With the time at which each was last asked for.
+    workers: RefCell<HashMap<User, (Rc<Worker>, Instant)>>,
+    traffic: RefCell<HashMap<String, Rc<Traffic>>>,
+    /// By the inode of the socket that stands for each at its server.
+    pub(super) clients: RefCell<HashMap<u64, Party>>,
+}
+
+impl Relay {
+    /// For a client at another node, if that may speak for him.
+    pub(super) fn admit(
+        self: &Rc<Relay>,
+        port: Rc<Traffic>,
+        node: &str,
+        client: &User,
+    ) -> io::Result<Ticket> {
+        if !self.believes(node, client.uid) {
+            let user = user_name(client.uid);
+            return Err(io::Error::other(format!(
+                "{node} may not speak for {user} at {}; to allow it there: homing agent --port-users people,{node}:{user}",
+                self.settings.node_name
+            )));
+        }
+        let user = client.here();
+        self.ticket(port, client.uid, &user.clone(), user)
+    }
+
+    /// For a client of this node, and a server of `owner` at `home`.
+    pub(super) fn send_off(
+        self: &Rc<Relay>,
+        port: Rc<Traffic>,
+        uid: u32,
+        home: &str,
+        owner: &User,
+    ) -> io::Result<Ticket> {
+        let bearer = if self.believes(home, owner.uid) { owner.clone() } else { User::NOBODY };
+        self.ticket(port, uid, owner, bearer)
+    }
+
+    fn believes(&self, node: &str, uid: u32) -> bool {
+        self.trust.borrow().iter().any(|trust| trust.covers(node, uid))
+    }
+
+    fn ticket(
+        self: &Rc<Relay>,
+        port: Rc<Traffic>,
+        uid: u32,
+        speaker: &User,
+        bearer: User,
+    ) -> io::Result<Ticket> {
+        let worker = self.tickets.worker(speaker)?;
+        let mut by_user = self.tickets.by_user.borrow_mut();
+        let count = by_user.entry(uid).or_default();
+        if *count >= PER_USER_MAX {
+            return Err(io::Error::other(format!(
+                "{} has {PER_USER_MAX} connections and rights to other nodes",
+                user_name(uid)
+            )));
+        }
+        *count += 1;
+        Ok(Ticket { relay: Rc::clone(self), port, worker, bearer, uid, inode: None })
+    }
+}
+
+impl Ticket {
+    pub(super) fn for_right(&self) -> io::Result<Ticket> {
+        self.relay.ticket(Rc::clone(&self.port), self.uid, &self.bearer, self.bearer.clone())
+    }
+
+    pub(super) fn name_client(&mut self, inode: u64, client: Party) {
+        self.relay.tickets.clients.borrow_mut().insert(inode, client);
+        self.inode = Some(inode);
+    }
+
+    pub(super) fn count(&self) {
+        self.port.messages.update(|messages| messages + 1);
+    }
+
+    pub(super) fn complain(&self, error: &io::Error) {
+        self.relay.complain(&self.port.name, error);
+    }
+
+    /// Holds for as long as this task works.
+    pub(super) fn run(self, work: impl AsyncFnOnce(&Ticket) -> io::Result<()> + 'static) {
+        spawn_local(async move { work(&self).await.unwrap_or_else(|error| self.complain(&error)) });
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let tickets = &self.relay.tickets;
+        tickets.by_user.borrow_mut().entry(self.uid).and_modify(|count| *count -= 1);
+        self.inode.and_then(|inode| tickets.clients.borrow_mut().remove(&inode));
+    }
+}
+
+impl Tickets {
+    pub(super) fn worker(&self, user: &User) -> io::Result<Rc<Worker>> {
+        let mut workers = self.workers.borrow_mut();
+        let worker = match workers.remove(user) {
+            Some((worker, _)) if !worker.is_gone() => worker,
+            _ if workers.len() >= WORKERS_MAX => {
+                return Err(io::Error::other(format!("{WORKERS_MAX} users have connections here")));
+            }
+            _ => Rc::new(Worker::start(user)?),
+        };
+        workers.insert(user.clone(), (Rc::clone(&worker), Instant::now()));
+        Ok(worker)
+    }
+
+    pub(super) fn traffic(&self, name: String) -> Rc<Traffic> {
+        Rc::clone(
+            self.traffic
+                .borrow_mut()
+                .entry(name.clone())
+                .or_insert_with(|| Rc::new(Traffic { name, ..Traffic::default() })),
+        )
+    }
+
+    /// Once a second; false if no connection is left.
+    pub(super) fn tidy(&self) -> bool {
+        self.workers
+            .borrow_mut()
+            .retain(|_, (worker, asked)| Rc::strong_count(worker) > 1 || asked.elapsed() < WORKER_KEPT);
+        self.traffic.borrow_mut().retain(|_, port| {
+            port.messages_per_s.set(port.messages.take());
+            Rc::strong_count(port) > 1 || port.messages_per_s.get() > 0
+        });
+        self.by_user.borrow_mut().retain(|_, count| *count > 0);
+        !self.by_user.borrow().is_empty()
+    }
+}
+
+const PER_USER_MAX: usize = 2000;
+const WORKERS_MAX: usize = 512;
+const WORKER_KEPT: Duration = Duration::from_secs(30);

@@ -1,0 +1,22 @@
+//! The servers that come with homing. They run as whoever starts them, and can be moved like any program.
+
+use std::io;
+use std::path::Path;
+
+use homing_port::Port;
+
+use crate::control;
+use crate::users::Party;
+
+pub mod command;
+pub mod queue;
+pub mod tcp;
+
+fn who(root: &Path, client: &Port) -> io::Result<Party> {
+    tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(control::who(root, client))
+}
+
+/// `HOME/PID`, the name of its mailbox; empty if it cannot be told.
+fn address(root: &Path, client: &Port) -> String {
+    who(root, client).map(|party| format!("{}/{}", party.node, party.pid)).unwrap_or_default()
+}

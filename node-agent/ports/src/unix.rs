@@ -1,0 +1,139 @@
+//! Unix sockets that nobody waits at.
+
+use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+use rustix::net::{
+    self, AddressFamily, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags,
+    UCred,
+};
+
+use crate::names::Kind;
+
+pub(crate) fn socket(kind: Kind) -> io::Result<OwnedFd> {
+    Ok(net::socket_with(
+        AddressFamily::UNIX,
+        kind.into(),
+        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
+        None,
+    )?)
+}
+
+/// Its ends wait, as those of a program do.
+pub(crate) fn pair(kind: Kind) -> io::Result<(OwnedFd, OwnedFd)> {
+    Ok(net::socketpair(AddressFamily::UNIX, kind.into(), SocketFlags::CLOEXEC, None)?)
+}
+
+/// Binds a socket in place of whatever has this path; root alone can connect until it is given a mode.
+pub(crate) fn bound(kind: Kind, path: &Path) -> io::Result<OwnedFd> {
+    let socket = socket(kind)?;
+    rustix::fs::fchmod(&socket, Mode::empty())?;
+    // If something stays there, `bind` says so.
+    let _ = std::fs::remove_file(path);
+    net::bind(&socket, &SocketAddrUnix::new(path)?)?;
+    Ok(socket)
+}
+
+/// Sends with rights, in the name of `sender`, and to an address if the socket has no peer.
+pub(crate) fn send(
+    socket: impl AsFd,
+    (bytes, rights): (&[u8], &[OwnedFd]),
+    sender: Option<UCred>,
+    to: Option<&SocketAddrUnix>,
+) -> Result<usize, Errno> {
+    let rights: Vec<BorrowedFd<'_>> = rights.iter().map(AsFd::as_fd).collect();
+    let mut space =
+        [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(homing_port::RIGHTS_MAX), ScmCredentials(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    let along = (!rights.is_empty()).then_some(SendAncillaryMessage::ScmRights(&rights));
+    if !along
+        .into_iter()
+        .chain(sender.map(SendAncillaryMessage::ScmCredentials))
+        .all(|part| control.push(part))
+    {
+        return Err(Errno::TOOMANYREFS);
+    }
+    let (body, flags) = ([IoSlice::new(bytes)], SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+    let mut attempt = || match to {
+        Some(to) => net::sendmsg_addr(&socket, to, &body, &mut control, flags),
+        None => net::sendmsg(&socket, &body, &mut control, flags),
+    };
+    match attempt() {
+        // Its sender had a larger buffer.
+        Err(Errno::MSGSIZE) => {
+            net::sockopt::set_socket_send_buffer_size_force(&socket, bytes.len()).and_then(|()| attempt())
+        }
+        sent => sent,
+    }
+}
+
+/// What serves at a path, if anything does. The server notices nothing: the kernel looks at the file, its kind and whether
+/// it listens, and only then refuses a socket that is connected already.
+pub(crate) fn probe(path: &Path) -> Option<Kind> {
+    let address = SocketAddrUnix::new(path).ok()?;
+    for kind in [Kind::Stream, Kind::Seqpacket] {
+        let (connected, _peer) = pair(kind).ok()?;
+        rustix::io::ioctl_fionbio(&connected, true).ok()?;
+        match net::connect(&connected, &address) {
+            Err(Errno::ISCONN | Errno::AGAIN) => return Some(kind),
+            Err(Errno::PROTOTYPE) => {}
+            _ => return None,
+        }
+    }
+    Some(Kind::Datagram)
+}
+
+/// Whether the other end of a socket or a pipe is closed, or nothing can go either way.
+pub(crate) fn is_hung_up(end: impl AsFd) -> bool {
+    is_ready(end, PollFlags::empty())
+}
+
+pub(crate) fn is_readable(end: impl AsFd) -> bool {
+    is_ready(end, PollFlags::IN)
+}
+
+fn is_ready(end: impl AsFd, events: PollFlags) -> bool {
+    let mut asked = [PollFd::new(&end, events)];
+    poll(&mut asked, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+}
+
+/// Holds on to a file, whatever becomes of its name.
+pub(crate) fn locate(path: &Path) -> io::Result<OwnedFd> {
+    Ok(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
+}
+
+/// A path that leads to what a descriptor holds.
+pub(crate) fn path_of(descriptor: &OwnedFd) -> PathBuf {
+    format!("/proc/self/fd/{}", descriptor.as_raw_fd()).into()
+}
+
+/// As long as the kernel allows.
+pub(crate) const BACKLOG: i32 = i32::MAX;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_probe_tells_the_kind_and_leaves_no_connection() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("port");
+        for kind in [Kind::Stream, Kind::Seqpacket, Kind::Datagram] {
+            let server = bound(kind, &path).unwrap();
+            rustix::fs::chmod(&path, Mode::RWXU).unwrap();
+            if kind != Kind::Datagram {
+                assert_eq!(probe(&path), None);
+                net::listen(&server, 1).unwrap();
+            }
+            assert_eq!(probe(&path), Some(kind));
+            assert!(net::accept(&server).is_err());
+            drop(server);
+            assert_eq!(probe(&path), None);
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Who asks, and whom a home believes.
+
+use std::io;
+use std::ops::RangeInclusive;
+use std::os::fd::AsFd;
+use std::str::FromStr;
+
+use machine::{config, proc};
+use nix::sys::socket::{getsockopt, sockopt};
+use serde::{Deserialize, Serialize};
+use transport::text::Text;
+
+/// What the kernel decides by.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct User {
+    /// The same on every node.
+    pub uid: u32,
+    /// The first group.
+    pub gid: u32,
+    /// The others.
+    pub groups: Vec<u32>,
+}
+
+impl User {
+    pub(crate) const NOBODY: User = User { uid: 65_534, gid: 65_534, groups: Vec::new() };
+
+    /// Without the groups that he is not in on this machine.
+    pub(crate) fn here(&self) -> User {
+        let gid = proc::groups_here(self.uid, &[self.gid]).pop().unwrap_or(User::NOBODY.gid);
+        let groups = &self.groups[..self.groups.len().min(GROUPS_MAX)];
+        User { uid: self.uid, gid, groups: proc::groups_here(self.uid, groups) }
+    }
+}
+
+/// The program at one end of a connection.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Party {
+    /// Its home.
+    pub node: Text,
+    /// Its number there; 0 if it has none.
+    pub pid: u32,
+    /// As `ps` names it.
+    pub program: Text,
+    /// Whose it is.
+    pub user: User,
+}
+
+impl Party {
+    pub(crate) fn new(node: &str, pid: u32, user: User) -> Party {
+        let program = proc::short(&format!("/proc/{pid}/comm")).unwrap_or_default();
+        Party { node: node.into(), pid, program: program.trim_end().into(), user }
+    }
+
+    /// The one at the other end of a socket of this node, as the kernel has it.
+    pub(crate) fn behind(socket: &impl AsFd, node: &str) -> io::Result<Party> {
+        let peer = getsockopt(socket, sockopt::PeerCredentials)?;
+        let groups = migration::sys::peer::groups(socket.as_fd())?.to_vec();
+        Ok(Party::new(node, peer.pid().unsigned_abs(), User { uid: peer.uid(), gid: peer.gid(), groups }))
+    }
+}
+
+/// Users that one node, or every node, may speak for: `[NODE:]USERS`, with a name, a number, `FIRST-LAST` or `people`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trust {
+    node: Option<String>,
+    uids: Vec<RangeInclusive<u32>>,
+}
+
+impl Trust {
+    pub(crate) fn covers(&self, node: &str, uid: u32) -> bool {
+        self.node.as_ref().is_none_or(|only| only == node) && self.uids.iter().any(|uids| uids.contains(&uid))
+    }
+}
+
+impl FromStr for Trust {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Trust, String> {
+        let (node, users) = text.split_once(':').map_or((None, text), |(node, users)| (Some(node), users));
+        let one = || users.parse().ok().or_else(|| proc::user_id(users)).map(|uid| uid..=uid);
+        let range =
+            users.split_once('-').and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?));
+        let uids = match range.filter(|range| !range.is_empty()).or_else(one) {
+            _ if users == "people" => PEOPLE.to_vec(),
+            Some(uids) => vec![uids],
+            None => {
+                return Err(format!(
+                    "`{users}` is no user of this machine, no range such as 2000-2999, and not `people`"
+                ));
+            }
+        };
+        Ok(Trust { node: node.map(config::node_name).transpose()?, uids })
+    }
+}
+
+pub(crate) fn is_person(uid: u32) -> bool {
+    PEOPLE.iter().any(|uids| uids.contains(&uid))
+}
+
+/// Between the two, Debian and systemd have further users of services.
+const PEOPLE: [RangeInclusive<u32>; 2] = [1000..=59_999, 65_536..=i32::MAX.unsigned_abs()];
+
+const GROUPS_MAX: usize = 1024;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn system_users_are_trusted_only_by_name() {
+        let covers = |trust: &str, node, uid| trust.parse::<Trust>().unwrap().covers(node, uid);
+        assert!(covers("people", "bravo", 1000) && covers("people", "bravo", 1_500_000));
+        assert!(
+            [0, 105, 999, 61_184, 65_534, u32::MAX].into_iter().all(|uid| !covers("people", "bravo", uid))
+        );
+        assert!(covers("bravo:root", "bravo", 0) && !covers("bravo:root", "carol", 0));
+        assert!(covers("100-199", "bravo", 199) && !covers("100-199", "bravo", 200));
+        assert!(["", "9-1", "no-such-user", "B:root"].into_iter().all(|text| text.parse::<Trust>().is_err()));
+    }
+}

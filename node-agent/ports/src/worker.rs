@@ -1,0 +1,172 @@
+//! A process of one user that connects and listens for the relay.
+//!
+//! The kernel then checks that user's permissions, and `SO_PEERCRED` and `/proc` name him. No message passes through it: the
+//! relay keeps the sockets, and sends with the worker's credentials.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::process::Stdio;
+use std::time::Duration;
+
+use migration::sys::{confine, messages, readiness};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::retry_on_intr;
+use rustix::net::{self, SocketAddrUnix, UCred};
+use rustix::process::{Gid, Pid, Uid};
+use serde::{Deserialize, Serialize};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::process::{Child, Command};
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+use transport::wire;
+
+use crate::names::Kind;
+use crate::unix;
+use crate::users::User;
+
+/// What the relay asks, with the descriptors that it sends along.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Errand {
+    /// Answered by the file.
+    Locate(OsString),
+    /// A socket to a file.
+    Connect,
+    /// At a socket.
+    Listen,
+    /// Answered by both ends.
+    Pair(Kind),
+}
+
+/// The relay's hold on one; it ends when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Worker {
+    pub(crate) credentials: UCred,
+    socket: AsyncFd<OwnedFd>,
+    /// How many errands it was given.
+    errands: Mutex<u64>,
+    /// Not reaped while it is spoken for, so that its pid stays its own.
+    _child: Child,
+}
+
+impl Worker {
+    pub(crate) fn start(user: &User) -> io::Result<Worker> {
+        // To the kernel that number means "as before", which is root.
+        if [user.uid, user.gid].iter().chain(&user.groups).any(|id| *id == u32::MAX) {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        let (socket, theirs) = unix::pair(Kind::Seqpacket)?;
+        say(&socket, user, &[])?;
+        // The file of the program may have been replaced by that of another version.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("homing").arg(WORKER_VERB).env_clear().stdin(theirs).stdout(Stdio::null());
+        let child = command.kill_on_drop(true).spawn()?;
+        let pid =
+            child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())).ok_or(io::ErrorKind::NotFound)?;
+        Ok(Worker {
+            credentials: UCred { pid, uid: Uid::from_raw(user.uid), gid: Gid::from_raw(user.gid) },
+            socket: readiness::readable(socket)?,
+            errands: Mutex::new(0),
+            _child: child,
+        })
+    }
+
+    /// Its user can kill it.
+    pub(crate) fn is_gone(&self) -> bool {
+        unix::is_hung_up(&self.socket)
+    }
+
+    /// Has it run an errand that brings `N` descriptors.
+    pub(crate) async fn ask<const N: usize>(
+        &self,
+        errand: Errand,
+        along: &[&OwnedFd],
+    ) -> io::Result<[OwnedFd; N]> {
+        let mut errands = self.errands.lock().await;
+        *errands += 1;
+        let along: io::Result<Vec<OwnedFd>> = along.iter().map(|descriptor| descriptor.try_clone()).collect();
+        say(&self.socket, &(*errands, errand), &along?)?;
+        loop {
+            let answer =
+                self.socket.async_io(Interest::READABLE, |socket| hear::<(u64, Option<i32>)>(socket));
+            match timeout(ANSWER_MAX, answer).await?? {
+                // Whoever had asked for that has given up.
+                ((number, _), _) if number != *errands => {}
+                ((_, Some(errno)), _) => return Err(io::Error::from_raw_os_error(errno)),
+                (_, brought) => return brought.try_into().map_err(|_| io::ErrorKind::InvalidData.into()),
+            }
+        }
+    }
+
+    /// Waits while the server's backlog is full; the kernel has no event for the end of that.
+    pub(crate) async fn connect(&self, socket: &OwnedFd, file: &OwnedFd) -> io::Result<()> {
+        let mut pause = Duration::from_millis(1);
+        loop {
+            match self.ask(Errand::Connect, &[socket, file]).await {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(pause).await,
+                connected => return connected.map(|[]| ()),
+            }
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+}
+
+/// Runs the verb: becomes the user whom standard input names, and runs errands until that ends.
+///
+/// # Errors
+/// When it cannot become that user.
+pub fn main() -> io::Result<()> {
+    let relay = io::stdin();
+    let (user, _) = hear::<User>(&relay)?;
+    let groups: Vec<Gid> = user.groups.into_iter().map(Gid::from_raw).collect();
+    let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
+    // This process has one thread.
+    rustix::thread::set_thread_groups(&groups)?;
+    rustix::thread::set_thread_res_gid(gid, gid, gid)?;
+    rustix::thread::set_thread_res_uid(uid, uid, uid)?;
+    confine::not_dumpable()?;
+    rustix::thread::set_name(c"homing-port")?;
+    loop {
+        retry_on_intr(|| poll(&mut [PollFd::new(&relay, PollFlags::IN)], None))?;
+        let Ok(((number, errand), along)) = hear::<(u64, Errand)>(&relay) else { return Ok(()) };
+        let done = run(errand, along);
+        let errno = done.as_ref().err().map(|error| error.raw_os_error().unwrap_or(libc::EINVAL));
+        say(&relay, &(number, errno), &done.unwrap_or_default())?;
+    }
+}
+
+fn run(errand: Errand, along: Vec<OwnedFd>) -> io::Result<Vec<OwnedFd>> {
+    match (errand, &along[..]) {
+        (Errand::Locate(path), []) => return Ok(vec![unix::locate(path.as_ref())?]),
+        (Errand::Pair(kind), []) => return unix::pair(kind).map(|(one, other)| vec![one, other]),
+        (Errand::Connect, [socket, file]) => {
+            net::connect(socket, &SocketAddrUnix::new(unix::path_of(file))?)?
+        }
+        (Errand::Listen, [socket]) => net::listen(socket, unix::BACKLOG)?,
+        _ => return Err(io::ErrorKind::InvalidInput.into()),
+    }
+    Ok(Vec::new())
+}
+
+fn say(socket: impl AsFd, message: &impl Serialize, along: &[OwnedFd]) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    wire::encode(message, &mut bytes).map_err(io::Error::other)?;
+    unix::send(socket, (&bytes, along), None, None)?;
+    Ok(())
+}
+
+fn hear<T: serde::de::DeserializeOwned>(socket: impl AsFd) -> io::Result<(T, Vec<OwnedFd>)> {
+    let mut buffer = [0; MESSAGE_BYTES_MAX];
+    let received = messages::receive(socket.as_fd(), &mut buffer, false)?;
+    let message = wire::decode(&buffer[..received.bytes])
+        .map_err(|_| io::Error::other("the user's worker has ended"))?;
+    Ok((message, received.descriptors))
+}
+
+/// The hidden verb of the `homing` command that runs [`main`].
+pub const WORKER_VERB: &str = "port-worker";
+
+const MESSAGE_BYTES_MAX: usize = 8 << 10;
+const ANSWER_MAX: Duration = Duration::from_secs(10);
+const PAUSE_MAX: Duration = Duration::from_millis(200);

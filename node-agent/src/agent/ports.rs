@@ -1,0 +1,113 @@
+//! The agent carries the listings of ports between the registrars of all nodes.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use ports::control::Member;
+use ports::names::Listing;
+use ports::registrar::{Orders, Registrar};
+use ports::relay::Settings;
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
+use transport::NodeId;
+use transport::endpoint::Connection;
+use transport::text::Text;
+use tui::model::{EventLevel, NodeState};
+
+use super::conversation::wardens_ip;
+use super::peers::{self, Peer};
+use super::protocol::PeerRequest;
+use super::{Agent, Options};
+
+#[derive(Debug)]
+pub(super) struct Ports {
+    pub(super) registrar: Registrar,
+    listing: watch::Receiver<Option<Listing>>,
+    notices: mpsc::Receiver<Text>,
+    /// The number of the connection over which each node is told.
+    told: HashMap<NodeId, u64>,
+}
+
+impl Agent {
+    /// Sets the registrar going. A node that cannot have ports serves all the same.
+    pub(super) fn open_ports(&mut self, options: &Options) {
+        let (root, me) = (options.dirs.ports(), &self.node.me);
+        let registrar = match Registrar::new(root.clone(), &me.name) {
+            Ok(registrar) => registrar,
+            Err(error) => {
+                return self.tell([(
+                    EventLevel::Warning,
+                    format!("no ports: cannot make {}: {error}", root.display()),
+                )]);
+            }
+        };
+        let settings = Settings {
+            root,
+            records: options.dirs.wardens(),
+            node_id: me.id,
+            node_name: me.name.clone(),
+            ip: self.programs.nursery.bound(),
+            udp_ports: options.ports.0.clone(),
+            lease: Duration::from_secs(options.lease_s.into()),
+        };
+        let (program, log) = (options.program.clone(), options.dirs.wardens().join("relay.log"));
+        let ((listings, listing), (notes, notices)) = (watch::channel(None), mpsc::channel(NOTICES_MAX));
+        let orders = Orders { program, log, settings, trust: options.port_users.clone() };
+        tokio::spawn(registrar.clone().run(orders, listings, notes));
+        self.ports = Some(Ports { registrar, listing, notices, told: HashMap::new() });
+        self.look_after_ports();
+    }
+
+    pub(super) fn look_after_ports(&mut self) {
+        let (Some(ports), peers, me) = (&mut self.ports, &self.peers, &self.node.me) else { return };
+        let others = peers.members.iter().map(|member| {
+            let (peer, told) = (peers.get(member.id), member.addr.ip());
+            let line = peer.and_then(Peer::line).filter(|_| peers.state_of(member.id) == NodeState::Ok);
+            let distance = line.map(|line| line.rtt().as_millis().max(1).ilog(4));
+            Member {
+                id: member.id,
+                name: member.name.clone(),
+                ip: wardens_ip(peer, Some(told)).unwrap_or(told),
+                distance,
+            }
+        });
+        let own = Member { id: me.id, name: me.name.clone(), ip: me.addr.ip(), distance: Some(0) };
+        ports.registrar.know(others.chain([own]).collect());
+        for (id, connection) in peers.connections() {
+            if let Some(serial) = peers.serial(id).filter(|serial| ports.told.get(&id) != Some(serial))
+                && peers.get(id).is_some_and(|peer| peer.facts.get(HAS_PORTS) == Some(true))
+            {
+                ports.told.insert(id, serial);
+                tokio::spawn(keep_telling(connection.clone(), ports.listing.clone()));
+            }
+        }
+        let notices = std::iter::from_fn(|| ports.notices.try_recv().ok());
+        let notices: Vec<_> = notices.map(|text| (EventLevel::Warning, text.into())).collect();
+        self.tell(notices);
+    }
+}
+
+async fn keep_telling(connection: Connection, mut listing: watch::Receiver<Option<Listing>>) {
+    let tell = async {
+        loop {
+            let request = listing.borrow_and_update().clone().map(PeerRequest::Ports);
+            if let Some(request) = request
+                && peers::ask(&connection, &request).await.is_err()
+            {
+                sleep(TELL_AGAIN).await;
+            } else if listing.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        () = tell => {}
+        _ = connection.closed() => {}
+    }
+}
+
+/// The name of a fact: the node takes listings.
+pub(super) const HAS_PORTS: &str = "has ports";
+
+const NOTICES_MAX: usize = 16;
+const TELL_AGAIN: Duration = Duration::from_secs(1);

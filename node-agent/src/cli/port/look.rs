@@ -1,0 +1,156 @@
+//! `homing port ls` and `who`.
+
+use std::io;
+
+use machine::exit::{ExitCode, Failure};
+use machine::proc::user_name;
+use ports::control::{self, Row};
+use ports::names::{Kind, OF_THE_NODE};
+use ports::users::Party;
+use serde::Serialize;
+use serde_json::json;
+use tui::model::Process;
+
+use super::{failure, root};
+use crate::cli::args::Common;
+use crate::cli::table::{Align, Column, Table};
+use crate::cli::{colourful, connect, print, print_json, show};
+
+#[derive(Serialize)]
+struct Listed {
+    name: String,
+    /// `None` if nobody serves it.
+    kind: Option<Kind>,
+    owner: String,
+    mode: String,
+    home: String,
+    server: Option<Program>,
+    connections: Option<usize>,
+    messages_per_s: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct Program {
+    home: String,
+    pid: u32,
+    user: String,
+    at: String,
+    command: String,
+}
+
+pub(super) async fn list(common: &Common, is_json: bool) -> Result<(), Failure> {
+    let (rows, processes) = (rows(common).await?, processes(common).await);
+    // Without an agent, no ports may only mean that nobody has looked for them.
+    let processes = if rows.is_empty() { processes? } else { processes.unwrap_or_default() };
+    let listed = rows.into_iter().filter(|row| !row.port.name.path().starts_with(OF_THE_NODE)).map(
+        |Row { home, port, usage }| Listed {
+            name: format!("{home}/{}", port.name),
+            kind: port.kind,
+            owner: user_name(port.uid),
+            mode: format!("{:03o}", port.mode),
+            home,
+            connections: usage.as_ref().map(|usage| usage.clients.len()),
+            messages_per_s: usage.as_ref().map(|usage| usage.messages_per_s),
+            server: usage.and_then(|usage| usage.server).map(|server| program(server, &processes)),
+        },
+    );
+    let mut listed: Vec<Listed> = listed.collect();
+    listed.sort_by(|one, other| one.name.cmp(&other.name));
+    if is_json {
+        return print_json(&json!({ "ports": listed }));
+    }
+    let mut table = Table::new(PORT_COLUMNS);
+    for Listed { name, kind, owner, mode, server, connections, messages_per_s, .. } in listed {
+        let (at, server) =
+            server.map(|server| (server.at, format!("{} {}", server.pid, server.command))).unzip();
+        let kind = kind.map_or("dead", Kind::word).to_owned();
+        table.row(vec![
+            name,
+            kind,
+            owner,
+            mode,
+            cell(at),
+            cell(connections),
+            cell(messages_per_s),
+            cell(server),
+        ]);
+    }
+    print(&table.render(colourful(common.color)))
+}
+
+pub(super) async fn who(common: &Common, port: Option<&str>, is_json: bool) -> Result<(), Failure> {
+    let clients = match port {
+        Some(port) => clients(common, port).await?,
+        None => vec![control::who(&root(common), &io::stdin()).await.map_err(|error| {
+            Failure::new(ExitCode::Failed, "cannot tell who is at the other end of standard input", error)
+                .next("name a port: homing port who HOME/NAME")
+        })?],
+    };
+    let processes = processes(common).await.unwrap_or_default();
+    let clients: Vec<Program> = clients.into_iter().map(|client| program(client, &processes)).collect();
+    if is_json {
+        return print_json(&json!({ "clients": clients }));
+    }
+    let mut table = Table::new(CLIENT_COLUMNS);
+    for Program { home, pid, user, at, command } in clients {
+        table.row(vec![home, pid.to_string(), user, at, command]);
+    }
+    print(&table.render(colourful(common.color)))
+}
+
+async fn clients(common: &Common, port: &str) -> Result<Vec<Party>, Failure> {
+    let (what, root) = (format!("cannot tell who is connected to {port}"), root(common));
+    let file = root.join(port).canonicalize().map_err(|error| failure(&what, &error))?;
+    let is_it = |row: &Row| {
+        root.join(&row.home).join(row.port.name.path()).canonicalize().is_ok_and(|other| other == file)
+    };
+    let row = rows(common)
+        .await?
+        .into_iter()
+        .find(is_it)
+        .ok_or_else(|| failure(&what, &io::ErrorKind::NotFound.into()))?;
+    let silent =
+        || Failure::new(ExitCode::Failed, what, format!("{} does not answer", row.home)).next("homing nodes");
+    row.usage.map(|usage| usage.clients).ok_or_else(silent)
+}
+
+async fn rows(common: &Common) -> Result<Vec<Row>, Failure> {
+    control::list(&root(common)).await.map_err(|error| failure("cannot ask the relay", &error))
+}
+
+async fn processes(common: &Common) -> Result<Vec<Process>, Failure> {
+    Ok(show::view(&mut connect(common).await?, false).await?.processes)
+}
+
+fn program(Party { node, pid, program, user }: Party, processes: &[Process]) -> Program {
+    let home = String::from(node);
+    let at = processes
+        .iter()
+        .find(|process| process.home == home && process.pid == pid)
+        .map_or(&home, |process| &process.at)
+        .clone();
+    Program { home, pid, user: user_name(user.uid), at, command: program.into() }
+}
+
+fn cell(value: Option<impl ToString>) -> String {
+    value.map_or("-".into(), |value| value.to_string())
+}
+
+const PORT_COLUMNS: &[Column] = &[
+    ("PORT", Align::Left),
+    ("KIND", Align::Left),
+    ("OWNER", Align::Left),
+    ("MODE", Align::Right),
+    ("AT", Align::Left),
+    ("CLIENTS", Align::Right),
+    ("RELAYED/s", Align::Right),
+    ("SERVER", Align::Left),
+];
+
+const CLIENT_COLUMNS: &[Column] = &[
+    ("HOME", Align::Left),
+    ("PID", Align::Right),
+    ("USER", Align::Left),
+    ("AT", Align::Left),
+    ("COMMAND", Align::Left),
+];

@@ -1,0 +1,224 @@
+//! The verbs that make a port, and the one that removes it.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, symlink};
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::process::{self, Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use homing_port::Listener;
+use machine::exit::{ExitCode, Failure};
+use ports::names::{Name, OF_THE_NODE, PATH_BYTES_MAX};
+use ports::servers::queue::{self, Bounds};
+use ports::servers::{command, tcp};
+use rustix::fs::Mode;
+use rustix::process::{geteuid, setsid, umask};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use super::args::Life;
+use super::{failure, own_directory, root};
+use crate::cli::args::Common;
+use crate::cli::dev::stop_on_signals;
+use crate::cli::{block_on, print, start_logging};
+
+pub(super) fn serve(
+    common: &Common,
+    name: &Name,
+    life: &Life,
+    at_once: u16,
+    words: Vec<OsString>,
+) -> Result<(), Failure> {
+    let root = root(common);
+    let work = |listener| on_threads(at_once, move || command::serve(&root, &listener, &words));
+    Place::new(common, name)?.serve(life, Listener::at, work)
+}
+
+pub(super) fn queue(common: &Common, name: &Name, life: &Life, bounds: Bounds) -> Result<(), Failure> {
+    let root = root(common);
+    let work = |listener| on_threads(1, move || queue::serve(&root, &listener, bounds));
+    Place::new(common, name)?.serve(life, Listener::at, work)
+}
+
+pub(super) fn share(common: &Common, server: &OsStr, name: &Name, life: &Life) -> Result<(), Failure> {
+    let place = Place::new(common, name)?;
+    let Some(address) = server.to_str().and_then(|server| server.parse().ok()) else {
+        return place.link(server.as_ref(), life);
+    };
+    start_logging(common.verbose, common.quiet);
+    let work = async |listener: UnixListener| {
+        listener.set_nonblocking(true)?;
+        tcp::share(listener.try_into()?, address).await;
+        Ok(())
+    };
+    place.serve(life, |path| homing_port::clear(path).and_then(|()| UnixListener::bind(path)), work)
+}
+
+pub(super) fn open(common: &Common, port: &str, address: SocketAddr) -> Result<(), Failure> {
+    let path = root(common).join(port);
+    let path = of_postgres(&path).unwrap_or(path);
+    let is_socket = path.metadata().is_ok_and(|file| file.file_type().is_socket());
+    if !is_socket {
+        return Err(failure(format!("cannot open {port}"), &io::ErrorKind::NotFound.into()));
+    }
+    start_logging(common.verbose, common.quiet);
+    block_on(async {
+        let failed = |error| Failure::new(ExitCode::Failed, format!("cannot listen at {address}"), error);
+        let listener = TcpListener::bind(address).await.map_err(failed)?;
+        print(&format!("{}\n", listener.local_addr().map_err(failed)?))?;
+        tcp::open(listener, path).await;
+        Ok(())
+    })?
+}
+
+pub(super) fn remove(common: &Common, name: &Name) -> Result<(), Failure> {
+    let Place { name, path } = Place::new(common, name)?;
+    let removed = match of_postgres(&path) {
+        Some(link) => fs::remove_file(link).and_then(|()| fs::remove_dir(path)),
+        None if path.symlink_metadata().is_ok_and(|file| file.is_file() || file.is_dir()) => {
+            Err(io::ErrorKind::NotFound.into())
+        }
+        None => fs::remove_file(path),
+    };
+    removed.map_err(|error| failure(format!("cannot remove {name}"), &error))
+}
+
+/// Where a port of this user is.
+struct Place {
+    /// `HOME/NAME`.
+    name: String,
+    path: PathBuf,
+}
+
+impl Place {
+    fn new(common: &Common, name: &Name) -> Result<Place, Failure> {
+        let whole = own_directory(common)?.join(name.path());
+        let (path, below_home) = (root(common).join(&whole), whole.iter().skip(1).collect::<PathBuf>());
+        let why = match Name::try_from(below_home.display().to_string()) {
+            Err(why) => why,
+            Ok(_) if below_home.starts_with(OF_THE_NODE) => {
+                format!("the node tells of itself below {OF_THE_NODE}/")
+            }
+            Ok(_) if path.as_os_str().len() > PATH_BYTES_MAX => {
+                format!("the path of a socket has at most {PATH_BYTES_MAX} bytes")
+            }
+            Ok(_) => return Ok(Place { name: whole.display().to_string(), path }),
+        };
+        Err(Failure::new(ExitCode::Usage, format!("{} cannot be a port", path.display()), why))
+    }
+
+    fn link(&self, socket: &Path, life: &Life) -> Result<(), Failure> {
+        let refuse = |code, why: &str| Failure::new(code, format!("cannot share {}", socket.display()), why);
+        let file = socket.metadata().ok().filter(|file| file.file_type().is_socket());
+        let file = file.ok_or_else(|| refuse(ExitCode::NotFound, "it is neither a socket nor IP:PORT"))?;
+        if ![0, file.uid()].contains(&geteuid().as_raw()) {
+            return Err(refuse(ExitCode::NotAllowed, "only its owner and root can"));
+        }
+        if life.mode.is_some() {
+            return Err(refuse(ExitCode::Usage, "its own mode holds on every node")
+                .next("chmod it, and leave --mode out"));
+        }
+        let link = socket
+            .file_name()
+            .filter(|name| is_of_postgres(name))
+            .map_or(self.path.clone(), |name| self.path.join(name));
+        let made = make_parent(&link).and_then(|()| symlink(std::path::absolute(socket)?, link));
+        made.map_err(|error| failure(format!("cannot make {}", self.name), &error))?;
+        print(&format!("{}\n", self.name))
+    }
+
+    /// Prints the name once clients can connect, and works until a signal comes or the file is removed.
+    fn serve<L, F: Future<Output = io::Result<()>>>(
+        &self,
+        life: &Life,
+        bind: impl FnOnce(&Path) -> io::Result<L>,
+        work: impl FnOnce(L) -> F,
+    ) -> Result<(), Failure> {
+        let failed = |error| failure(format!("cannot serve {}", self.name), &error);
+        if life.keep {
+            return print(&start_in_background().map_err(failed)?);
+        }
+        block_on(async {
+            let stop = stop_on_signals()?;
+            make_parent(&self.path).map_err(failed)?;
+            let listener = with_mode(life.mode.unwrap_or(0o600), || bind(&self.path)).map_err(failed)?;
+            let inode = || self.path.symlink_metadata().map(|file| file.ino()).ok();
+            let (own, mut stopped) = (inode(), stop.subscribe());
+            print(&format!("{}\n", self.name))?;
+            life.kept.then(leave_terminal).transpose().map_err(failed)?;
+            let worked = tokio::select! {
+                worked = work(listener) => worked,
+                _ = stopped.wait_for(|&stop| stop) => Ok(()),
+                () = async { while inode() == own { sleep(LOOK_EVERY).await } } => Ok(()),
+            };
+            worked.and(if inode() == own { fs::remove_file(&self.path) } else { Ok(()) }).map_err(failed)
+        })?
+    }
+}
+
+/// Ends with the first of them.
+async fn on_threads(count: u16, work: impl Fn() -> io::Result<()> + Send + Sync + 'static) -> io::Result<()> {
+    let (work, (ends, mut ended)) = (Arc::new(work), mpsc::unbounded_channel());
+    for _ in 0..count {
+        let (work, ends) = (Arc::clone(&work), ends.clone());
+        std::thread::Builder::new().spawn(move || ends.send(work()))?;
+    }
+    drop(ends);
+    ended.recv().await.unwrap_or(Ok(()))
+}
+
+/// Runs this command line once more and returns the name that it prints; if it fails, it has said why itself.
+fn start_in_background() -> io::Result<String> {
+    let mut args: Vec<OsString> = std::env::args_os().skip(1).collect();
+    args.iter_mut().filter(|arg| *arg == "--keep").take(1).for_each(|arg| *arg = "--kept".into());
+    let mut child = Command::new(std::env::current_exe()?)
+        .args(args)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    match child.stdout.take().map(io::read_to_string).transpose()? {
+        Some(name) if !name.is_empty() => Ok(name),
+        _ => process::exit(child.wait()?.code().unwrap_or(ExitCode::Failed as i32)),
+    }
+}
+
+fn leave_terminal() -> io::Result<()> {
+    let nowhere = File::create("/dev/null")?;
+    setsid()?;
+    rustix::stdio::dup2_stderr(&nowhere)?;
+    Ok(rustix::stdio::dup2_stdout(&nowhere)?)
+}
+
+/// The mode of the socket decides who may connect, not that of a directory.
+fn make_parent(path: &Path) -> io::Result<()> {
+    with_mode(0o755, || path.parent().map_or(Ok(()), fs::create_dir_all))
+}
+
+fn with_mode<T>(mode: u32, make: impl FnOnce() -> T) -> T {
+    let former = umask(Mode::from_raw_mode(!mode & 0o777));
+    let made = make();
+    umask(former);
+    made
+}
+
+/// libpq is given a directory, and looks for this name in it.
+fn is_of_postgres(name: &OsStr) -> bool {
+    name.as_encoded_bytes().starts_with(b".s.PGSQL.")
+        && Path::new(name).extension().is_some_and(|last| last != "lock")
+}
+
+fn of_postgres(directory: &Path) -> Option<PathBuf> {
+    fs::read_dir(directory)
+        .ok()?
+        .flatten()
+        .find(|entry| is_of_postgres(&entry.file_name()))
+        .map(|entry| entry.path())
+}
+
+const LOOK_EVERY: Duration = Duration::from_millis(500);
