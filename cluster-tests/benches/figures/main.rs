@@ -2,7 +2,7 @@
 //!
 //! `cargo bench -p cluster-tests` as root measures everything in less than a quarter of an hour, `-- --quick` a part of it in
 //! about a minute. `-- --json` prints the same as one JSON object. Other words name the sections to run:
-//! `computing`, `calls`, `freezes`, `families`, `bulk`, `programs`, `failures`, `jobs`, `versions`.
+//! `computing`, `calls`, `freezes`, `families`, `bulk`, `programs`, `failures`, `jobs`, `ports`, `versions`.
 #![allow(clippy::cast_precision_loss, reason = "nothing here comes near 2^52")]
 
 mod bulk;
@@ -14,6 +14,7 @@ mod freezes;
 mod ground;
 mod jobs;
 mod peers;
+mod ports;
 mod programs;
 mod sample;
 mod table;
@@ -95,7 +96,7 @@ fn load() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 9] = [
+const SECTIONS: [(&str, Measure); 10] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("freezes", freezes::section),
@@ -104,5 +105,6 @@ const SECTIONS: [(&str, Measure); 9] = [
     ("programs", programs::section),
     ("failures", failures::section),
     ("jobs", jobs::section),
+    ("ports", ports::section),
     ("versions", versions::section),
 ];

@@ -4,12 +4,14 @@
 
 mod bulk;
 mod ping;
+mod ports;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
-pub(crate) use bulk::{Carrier, bulk};
+pub(crate) use bulk::{Carrier, NAME, bulk};
 pub(crate) use ping::ping_pong;
+pub(crate) use ports::CERTIFICATE;
 
 use crate::ground::Result;
 
@@ -26,7 +28,7 @@ pub(crate) fn play(args: &[String]) -> Result<()> {
         ["source", carrier, addr, bytes, certificate] => {
             bulk::source(Carrier::parse(carrier)?, addr.parse()?, bytes.parse()?, certificate)
         }
-        _ => Err(format!("no such peer: {args:?}").into()),
+        _ => ports::play(&args),
     }
 }
 

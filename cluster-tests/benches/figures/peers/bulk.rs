@@ -112,7 +112,7 @@ pub(super) fn source(carrier: Carrier, addr: SocketAddr, bytes: u64, certificate
     Ok(())
 }
 
-fn pour(mut stream: impl Read + Write, bytes: u64) -> Result<f64> {
+pub(super) fn pour(mut stream: impl Read + Write, bytes: u64) -> Result<f64> {
     let buffer = vec![0x5a; BUFFER_BYTES];
     // The handshake is not counted.
     stream.write_all(&bytes.to_le_bytes())?;
@@ -129,7 +129,7 @@ fn pour(mut stream: impl Read + Write, bytes: u64) -> Result<f64> {
     Ok(began.elapsed().as_secs_f64())
 }
 
-fn swallow(mut stream: impl Read + Write) -> Result<()> {
+pub(super) fn swallow(mut stream: impl Read + Write) -> Result<()> {
     let mut bytes = [0; 8];
     stream.read_exact(&mut bytes)?;
     stream.write_all(&[1])?;
@@ -148,10 +148,10 @@ fn swallow(mut stream: impl Read + Write) -> Result<()> {
 }
 
 /// The suite that homing uses, so that ciphers are not compared.
-fn provider() -> rustls::crypto::CryptoProvider {
+pub(super) fn provider() -> rustls::crypto::CryptoProvider {
     let cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
     rustls::crypto::CryptoProvider { cipher_suites, ..ring::default_provider() }
 }
 
-const NAME: &str = "peer";
+pub(crate) const NAME: &str = "peer";
 const BUFFER_BYTES: usize = 256 * 1024;

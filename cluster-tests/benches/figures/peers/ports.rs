@@ -1,0 +1,125 @@
+//! Requests and replies over a seqpacket socket and over NATS with TLS, and bytes over a Unix stream.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use homing_port::{Listener, Port};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+
+use super::bulk::{NAME, pour, provider, swallow};
+use crate::ground::Result;
+
+/// Servers serve for good; clients print one figure.
+pub(super) fn play(args: &[&str]) -> Result<()> {
+    match *args {
+        ["answer", path] => serve(path, |mut client| {
+            let mut message = MESSAGE;
+            while client.read(&mut message)? > 0 {
+                client.write_all(&message)?;
+            }
+            Ok(())
+        }),
+        ["ask", path] => {
+            let mut server = UnixStream::from(Port::to(path)?.0);
+            time(|| Ok(server.write_all(&MESSAGE).and_then(|()| server.read_exact(&mut { MESSAGE }))?))
+        }
+        ["oversleep", path] => serve(path, |mut client| {
+            std::thread::sleep(Duration::from_secs(2));
+            for expected in 0..FLOOD {
+                let mut number = [0; 4];
+                client.read_exact(&mut number)?;
+                assert_eq!(u32::from_le_bytes(number), expected);
+            }
+            Ok(client.write_all(&[1])?)
+        }),
+        ["flood", path] => {
+            let (mut server, began) = (UnixStream::from(Port::to(path)?.0), Instant::now());
+            (0..FLOOD).try_for_each(|number| server.write_all(&number.to_le_bytes()))?;
+            server
+                .read_exact(&mut [0])
+                .map(|()| println!("{}", began.elapsed().as_millis()))
+                .map_err(Into::into)
+        }
+        ["sink", path] => UnixListener::bind(path)?.incoming().try_for_each(|client| swallow(client?)),
+        ["pour", path] => pour(UnixStream::connect(path)?, BULK_BYTES)
+            .map(|seconds| println!("{}", BULK_BYTES as f64 / 1e6 / seconds)),
+        ["nats-answer", addr] => {
+            let mut nats = Nats::subscribe(addr, "requests")?;
+            println!("ready");
+            loop {
+                nats.next("MSG").and_then(|()| nats.publish("replies"))?;
+            }
+        }
+        ["nats-ask", addr] => {
+            let mut nats = Nats::subscribe(addr, "replies")?;
+            time(|| nats.publish("requests replies").and_then(|()| nats.next("MSG")))
+        }
+        _ => Err(format!("no such peer: {args:?}").into()),
+    }
+}
+
+fn serve(path: &str, talk: impl Fn(UnixStream) -> Result<()>) -> Result<()> {
+    let listener = Listener::at(path.as_ref())?;
+    loop {
+        talk(listener.accept()?.0.into())?;
+    }
+}
+
+/// Prints the median in microseconds.
+fn time(mut round_trip: impl FnMut() -> Result<()>) -> Result<()> {
+    let timed = |_| {
+        let began = Instant::now();
+        round_trip().map(|()| began.elapsed())
+    };
+    let mut times = (0..ROUND_TRIPS).map(timed).collect::<Result<Vec<_>>>()?;
+    times.sort();
+    println!("{}", times[ROUND_TRIPS / 2].as_secs_f64() * 1e6);
+    Ok(())
+}
+
+/// As little of a client as the protocol allows, so that the server is measured.
+struct Nats(BufReader<StreamOwned<ClientConnection, TcpStream>>);
+
+impl Nats {
+    fn subscribe(addr: &str, subject: &str) -> Result<Nats> {
+        let (stream, mut roots) = (TcpStream::connect(addr)?, RootCertStore::empty());
+        stream.set_nodelay(true)?;
+        // The server introduces itself in the clear.
+        BufReader::new(&stream).read_line(&mut String::new())?;
+        roots.add(CertificateDer::from_pem_file(CERTIFICATE)?)?;
+        let config = ClientConfig::builder_with_provider(Arc::new(provider()))
+            .with_protocol_versions(&[&rustls::version::TLS13])?;
+        let config = config.with_root_certificates(roots).with_no_client_auth();
+        let mut tls = StreamOwned::new(ClientConnection::new(Arc::new(config), NAME.try_into()?)?, stream);
+        write!(tls, "CONNECT {{\"verbose\":false}}\r\nSUB {subject} 1\r\nPING\r\n")?;
+        let mut nats = Nats(BufReader::new(tls));
+        nats.next("PONG").map(|()| nats)
+    }
+
+    fn publish(&mut self, subjects: &str) -> Result<()> {
+        let head = format!("PUB {subjects} {}\r\n", MESSAGE.len());
+        Ok(self.0.get_mut().write_all(&[head.as_bytes(), &MESSAGE, b"\r\n"].concat())?)
+    }
+
+    /// Skips lines, bodies among them, up to one that begins so.
+    fn next(&mut self, word: &str) -> Result<()> {
+        loop {
+            match (&mut self.0).lines().next().ok_or("the server has closed")?? {
+                line if line.starts_with(word) => return Ok(()),
+                line if line == "PING" => self.0.get_mut().write_all(b"PONG\r\n")?,
+                _ => {}
+            }
+        }
+    }
+}
+
+pub(crate) const CERTIFICATE: &str = "/tmp/nats.pem";
+const MESSAGE: [u8; 64] = [b'x'; 64];
+const ROUND_TRIPS: usize = 5000;
+const FLOOD: u32 = 1_000_000;
+const BULK_BYTES: u64 = 256 << 20;

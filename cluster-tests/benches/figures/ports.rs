@@ -1,0 +1,112 @@
+//! Ports, beside a plain socket on one node, and beside NATS with TLS and `ssh -L` between two.
+
+use std::path::Path;
+
+use cluster_tests::lab::{Program, User};
+use cluster_tests::support::wait_for;
+
+use crate::ground::{Bench, PATIENCE, Result};
+use crate::peers::{CERTIFICATE, NAME, PEER};
+use crate::sample::Sample;
+use crate::table::{Goal, Row, Section, Unit};
+
+/// All servers are at n1.
+pub(crate) fn section(bench: &Bench) -> Result<Section> {
+    if ["/usr/sbin/nats-server", "/usr/sbin/sshd"].iter().any(|peer| !Path::new(peer).exists()) {
+        return Ok(Section {
+            name: "Ports: install nats-server and openssh-server for them",
+            rows: Vec::new(),
+        });
+    }
+    hand_out_keys(bench)?;
+    let (peer, ip) = (format!("{} {PEER}", std::env::current_exe()?.display()), bench.lab.node(1).address());
+    let start = |node, user, line: &str| {
+        let script = format!("P=/run/homing/port/n1/worker; peer='{peer}'; ip={ip}; exec {line}");
+        bench.lab.node(node).exec(&Program::new("sh").args(&["-c", &script]).user(user))
+    };
+    let mut servers = Vec::new();
+    for (node, user, line, is_ready) in SERVERS {
+        servers.push(start(node, user, line)?);
+        wait_for(line, || {
+            start(2, User::Worker, is_ready)
+                .and_then(|test| test.finish(PATIENCE))
+                .is_ok_and(|test| test.code == 0)
+        });
+    }
+    let _responder = bench.run(&Program::new(std::env::current_exe()?).args(&[
+        PEER,
+        "nats-answer",
+        &format!("{ip}:4222"),
+    ]))?;
+    let figure = |node, words: &str| -> Result<f64> {
+        let finished = start(node, User::Worker, &format!("$peer {words}"))?.finish(PATIENCE)?;
+        Ok(finished
+            .text()
+            .parse()
+            .map_err(|_| format!("{words}: {}", String::from_utf8_lossy(&finished.errors)))?)
+    };
+    let (mut samples, mut flood) = (CLIENTS.map(|_| Sample::default()), Sample::default());
+    for _ in 0..bench.pick(3, 9) {
+        for ((node, words), sample) in CLIENTS.iter().zip(&mut samples) {
+            sample.push(figure(*node, words)?);
+        }
+    }
+    flood.push(figure(2, "flood $P/sleeper")?);
+    let [near, plain, far, nats, bulk, ssh] = samples;
+    let rows = vec![
+        Row::new("request and reply on one node", Unit::Micros, near).against("seqpacket", &plain),
+        Row::new("request and reply between two", Unit::Micros, far)
+            .against("NATS", &nats)
+            .goal(Goal::AtMost(1.0)),
+        Row::new("bulk between two", Unit::MegabytesPerSecond, bulk)
+            .against("ssh -L", &ssh)
+            .goal(Goal::AtLeast(1.0)),
+        Row::new("all of 10^6 messages, after a sleep of 2 s", Unit::Millis, flood),
+    ];
+    Ok(Section { name: "Ports", rows })
+}
+
+/// One key serves ssh as that of the host and of the user.
+fn hand_out_keys(bench: &Bench) -> Result<()> {
+    let (home, other, tls) =
+        (bench.lab.node(1), bench.lab.node(2), rcgen::generate_simple_self_signed([NAME.to_owned()])?);
+    home.write_file(CERTIFICATE, (tls.cert.pem() + &tls.signing_key.serialize_pem()).as_bytes())?;
+    other.write_file(CERTIFICATE, tls.cert.pem().as_bytes())?;
+    home.run(&["sh", "-c", "mkdir -p /run/sshd && ssh-keygen -t ed25519 -N '' -f /tmp/key"])?;
+    Ok(other.write_file("/tmp/key", &home.read_file("/tmp/key")?)?)
+}
+
+/// Each with what succeeds at n2 once it serves.
+const SERVERS: [(usize, User, &str, &str); 7] = [
+    (1, User::Worker, "$peer answer /tmp/plain", "true"),
+    (1, User::Worker, "$peer answer $P/echo", "test -S $P/echo"),
+    (1, User::Worker, "$peer oversleep $P/sleeper", "test -S $P/sleeper"),
+    (1, User::Worker, "$peer sink $P/sink", "test -S $P/sink"),
+    (
+        1,
+        User::Worker,
+        "nats-server --tls --tlscert /tmp/nats.pem --tlskey /tmp/nats.pem",
+        "bash -c \": < /dev/tcp/$ip/4222\"",
+    ),
+    (
+        1,
+        User::Root,
+        "/usr/sbin/sshd -De -f /dev/null -h /tmp/key -o AuthorizedKeysFile=/tmp/key.pub -o StrictModes=no",
+        "bash -c \": < /dev/tcp/$ip/22\"",
+    ),
+    (
+        2,
+        User::Worker,
+        "ssh -N -i /tmp/key -o StrictHostKeyChecking=no -L /tmp/tunnel:$P/sink $ip",
+        "test -S /tmp/tunnel",
+    ),
+];
+
+const CLIENTS: [(usize, &str); 6] = [
+    (1, "ask $P/echo"),
+    (1, "ask /tmp/plain"),
+    (2, "ask $P/echo"),
+    (2, "nats-ask $ip:4222"),
+    (2, "pour $P/sink"),
+    (2, "pour /tmp/tunnel"),
+];
