@@ -18,8 +18,8 @@ pub mod jobs;
 mod report;
 
 pub use report::{
-    AuthorityReport, Gain, NodeAnswer, Passage, Passages, Plan, RaftReport, Reason, RotationReport,
-    TokenInfo, WhyReport,
+    AuthorityReport, Connection, Gain, NodeAnswer, Passage, Passages, Plan, RaftReport, Reason,
+    RotationReport, TokenInfo, WhyReport,
 };
 
 /// The version of these types. Both ends are the same binary, except while it is being replaced.
@@ -131,6 +131,8 @@ pub enum Request {
     Rotate,
     /// Whether agents and wardens get through to the other nodes; answered by `Passages`.
     Passages,
+    /// Which programs have the two ends of a pipe or a connection; answered by `Connections`.
+    Connections,
 }
 
 /// Which process goes where.
@@ -240,4 +242,6 @@ pub enum Response {
     Authority(AuthorityReport),
     /// To `Passages`.
     Passages(Passages),
+    /// To `Connections`.
+    Connections(Vec<Connection>),
 }

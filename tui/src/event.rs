@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::model::{ProcessRef, View};
+use crate::model::{Conversation, ProcessRef, View};
 
 /// Everything that can happen to the dashboard.
 #[derive(Clone, Debug, PartialEq)]
@@ -19,6 +19,8 @@ pub enum Event {
     },
     /// The agent sent a new view.
     View(View),
+    /// It was found out who talks to whom, which takes longer than a view.
+    Conversations(Vec<Conversation>),
     /// Time went on: this much since the dashboard began.
     Tick(Duration),
     /// The agent does not answer, for this reason; the next view ends that.

@@ -5,6 +5,10 @@
 
 use serde::{Deserialize, Serialize};
 
+mod conversation;
+
+pub use conversation::{Conversation, Talker};
+
 /// The version of these types; it changes when a reader of version 1 would misread them.
 pub const VIEW_VERSION: u32 = 1;
 

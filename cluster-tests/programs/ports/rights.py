@@ -125,6 +125,22 @@ class a_right_in_a_right_that_goes_on_and_comes_back:
 
 
 @case()
+class ends_that_are_sent_through_each_other_are_collected:
+    def server(client):
+        *ends, writer = port.recv(client)[1]
+        with socket.socket(fileno=ends[0]) as one, socket.socket(fileno=ends[1]) as other:
+            port.send(one, b"", other, writer), port.send(other, b"", one)
+        os.close(writer)
+        # The kernel collects such rings when sockets are closed.
+        until(lambda: port.link() and select.select([client], [], [], 0)[0])
+
+    def client(server):
+        reader, writer = os.pipe()
+        give(server, *port.link(), writer)
+        assert hung_up(reader)
+
+
+@case()
 class m4_the_right_to_accept_is_given_away:
     def server(client):
         listener, path = socket.socket(socket.AF_UNIX), tempfile.mktemp()

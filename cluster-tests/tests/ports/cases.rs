@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use cluster_tests::lab::{Lab, Running};
-use cluster_tests::support::{Chance, PATIENCE, homecomings, is_full};
+use cluster_tests::support::{Chance, PATIENCE, homecomings, is_full, wait_for};
 
 use crate::ground::{await_port, await_word, end, lab, output, said, send_to, start};
 
@@ -23,6 +23,9 @@ pub(crate) fn play(file: &str) {
         play_in(&lab, file, placement);
     }
     assert_eq!(homecomings(&lab), [""; 0]);
+    // One that had kept any connection or right would go on.
+    lab.nodes().iter().for_each(|node| drop(output(node, "rm -f $P/home/worker/*")));
+    wait_for("the end of the relays", || lab.nodes().iter().all(|node| node.relay_pid().is_none()));
 }
 
 fn play_in(lab: &Lab, file: &str, Placement { name, homes, away }: &Placement) {

@@ -7,6 +7,7 @@
 mod cases;
 mod clients;
 mod faults;
+mod flows;
 mod ground;
 mod names;
 
@@ -24,6 +25,7 @@ fn main() -> ExitCode {
         .on_namespaces("the_manual_plays_as_printed", names::manual)
         .on_namespaces("m19_a_name_follows_its_socket", names::follow_their_sockets)
         .on_namespaces("no_node_speaks_for_root_or_a_system_user", names::system_users)
+        .on_namespaces("flows_of_every_kind_are_shown", flows::of_every_kind)
         .on_namespaces("what_cannot_cross_resets_and_is_told", faults::refusals)
         .on_namespaces("ma6_a_right_that_went_on_leaves_no_detour", faults::no_detour)
         .on_namespaces("m11_m12_numbers_arrive_through_moves_deaths_and_cuts", faults::numbers)

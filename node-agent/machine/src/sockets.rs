@@ -1,13 +1,15 @@
-//! The Unix sockets of this network namespace, as sock_diag(7) tells them.
+//! The sockets of this network namespace, as sock_diag(7) tells them, and who has them open.
 
-use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::{fs, io};
 
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
 };
 
-/// One of them.
+/// A Unix socket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Socket {
     /// What `fstat` and `/proc/PID/fd` know it by.
@@ -40,35 +42,88 @@ impl File {
     }
 }
 
-/// All that there are; none on a kernel without `unix_diag`.
+/// All Unix sockets; none on a kernel without `unix_diag`.
 #[must_use]
 pub fn all() -> Vec<Socket> {
-    ask(None).unwrap_or_default()
+    unix(None).unwrap_or_default()
 }
 
 /// The one at the other end of this descriptor.
 #[must_use]
 pub fn peer_of(socket: impl AsFd) -> Option<Socket> {
-    let one = |inode| ask(Some(inode)).ok()?.pop();
+    let one = |inode| unix(Some(inode)).ok()?.pop();
     one(one(u32::try_from(rustix::fs::fstat(socket).ok()?.st_ino).ok()?)?.peer?)
 }
 
-fn ask(inode: Option<u32>) -> io::Result<Vec<Socket>> {
+/// One end of a TCP connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tcp {
+    /// As that of a [`Socket`].
+    pub inode: u32,
+    /// Its own address.
+    pub near: SocketAddr,
+    /// That of the other end.
+    pub far: SocketAddr,
+    /// What it has received so far.
+    pub received_bytes: u64,
+}
+
+/// All that are established.
+#[must_use]
+pub fn tcp() -> Vec<Tcp> {
+    let of_family = |family: AddressFamily| {
+        let mut request = [0; 14];
+        request[0] = u32::from(family.as_raw()) | IPPROTO_TCP << 8 | 1 << (15 + INET_DIAG_INFO);
+        request[1] = 1 << TCP_ESTABLISHED;
+        ask(&request, true, |message| parse_tcp(message, family)).unwrap_or_default()
+    };
+    [AddressFamily::INET, AddressFamily::INET6].into_iter().flat_map(of_family).flatten().collect()
+}
+
+/// What a descriptor is an end of, by its inode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Open {
+    /// Of any family.
+    Socket(u64),
+    /// A pipe, and whether it is written.
+    Pipe(u64, bool),
+}
+
+/// The sockets and pipes of a process.
+pub fn open_in(pid: u32) -> impl Iterator<Item = Open> {
+    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().filter_map(|entry| {
+        let target = entry.path().read_link().ok()?;
+        match target.to_str()?.strip_suffix(']')?.split_once(":[")? {
+            ("socket", inode) => Some(Open::Socket(inode.parse().ok()?)),
+            ("pipe", inode) => {
+                Some(Open::Pipe(inode.parse().ok()?, entry.metadata().ok()?.mode() & 0o200 != 0))
+            }
+            _ => None,
+        }
+    })
+}
+
+fn unix(inode: Option<u32>) -> io::Result<Vec<Socket>> {
+    // In any state, with any cookie.
+    let request =
+        [AddressFamily::UNIX.as_raw().into(), u32::MAX, inode.unwrap_or(0), SHOWN, u32::MAX, u32::MAX];
+    ask(&request, inode.is_none(), parse_unix)
+}
+
+fn ask<T>(request: &[u32], is_dump: bool, parse: impl Fn(&[u8]) -> T) -> io::Result<Vec<T>> {
     let kernel = socket_with(
         AddressFamily::NETLINK,
         SocketType::DGRAM,
         SocketFlags::CLOEXEC,
         Some(netlink::SOCK_DIAG),
     )?;
-    let flags = if inode.is_some() { NLM_F_REQUEST } else { NLM_F_REQUEST | NLM_F_DUMP };
-    let header = [40, SOCK_DIAG_BY_FAMILY | flags << 16, 0, 0];
-    // In any state, with any cookie.
-    let request =
-        [AddressFamily::UNIX.as_raw().into(), u32::MAX, inode.unwrap_or(0), SHOWN, u32::MAX, u32::MAX];
-    let words: Vec<u8> = header.into_iter().chain(request).flat_map(u32::to_le_bytes).collect();
+    let flags = if is_dump { NLM_F_REQUEST | NLM_F_DUMP } else { NLM_F_REQUEST };
+    let header =
+        [u32::try_from(16 + size_of_val(request)).unwrap_or(0), SOCK_DIAG_BY_FAMILY | flags << 16, 0, 0];
+    let words: Vec<u8> = header.iter().chain(request).copied().flat_map(u32::to_le_bytes).collect();
     send(&kernel, &words, SendFlags::empty())?;
     let (mut sockets, mut buffer) = (Vec::new(), vec![0; REPLY_BYTES_MAX]);
-    while inode.is_none() || sockets.is_empty() {
+    while is_dump || sockets.is_empty() {
         let (count, _) = recv(&kernel, &mut buffer[..], RecvFlags::empty())?;
         for message in records(&buffer[..count]) {
             if word(message, 1) & 0xffff != SOCK_DIAG_BY_FAMILY {
@@ -81,7 +136,7 @@ fn ask(inode: Option<u32>) -> io::Result<Vec<Socket>> {
 }
 
 /// An `nlmsghdr`, a `unix_diag_msg` and attributes.
-fn parse(message: &[u8]) -> Socket {
+fn parse_unix(message: &[u8]) -> Socket {
     let listens = message.get(18) == Some(&TCP_LISTEN);
     let mut socket = Socket { inode: word(message, 5), ..Socket::default() };
     for attribute in records(message.get(32..).unwrap_or_default()) {
@@ -97,6 +152,22 @@ fn parse(message: &[u8]) -> Socket {
         }
     }
     socket
+}
+
+/// An `nlmsghdr`, an `inet_diag_msg` and attributes.
+fn parse_tcp(message: &[u8], family: AddressFamily) -> Option<Tcp> {
+    let address = |port: usize, ip: usize| {
+        let ip = message.get(ip..)?;
+        let ip = if family == AddressFamily::INET {
+            IpAddr::from(*ip.first_chunk::<4>()?)
+        } else {
+            IpAddr::from(*ip.first_chunk::<16>()?)
+        };
+        Some(SocketAddr::new(ip.to_canonical(), u16::from_be_bytes(*message.get(port..)?.first_chunk()?)))
+    };
+    let info = records(message.get(88..)?).find(|attribute| word(attribute, 0) >> 16 == INET_DIAG_INFO)?;
+    let received_bytes = u64::from_le_bytes(*info.get(4 + TCPI_BYTES_RECEIVED..)?.first_chunk()?);
+    Some(Tcp { inode: word(message, 21), near: address(20, 24)?, far: address(22, 40)?, received_bytes })
 }
 
 /// Messages and attributes alike begin with their length.
@@ -115,10 +186,14 @@ fn word(bytes: &[u8], index: usize) -> u32 {
 
 const REPLY_BYTES_MAX: usize = 32 << 10;
 
-// Of linux/netlink.h, sock_diag.h and unix_diag.h.
+// Of linux/netlink.h, sock_diag.h, inet_diag.h, tcp.h and unix_diag.h.
 const NLM_F_REQUEST: u32 = 1;
 const NLM_F_DUMP: u32 = 0x300;
 const SOCK_DIAG_BY_FAMILY: u32 = 20;
+const IPPROTO_TCP: u32 = 6;
+const INET_DIAG_INFO: u32 = 2;
+const TCPI_BYTES_RECEIVED: usize = 128;
+const TCP_ESTABLISHED: u8 = 1;
 const TCP_LISTEN: u8 = 10;
 const UNIX_DIAG_VFS: u32 = 1;
 const UNIX_DIAG_PEER: u32 = 2;

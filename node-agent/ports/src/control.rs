@@ -20,7 +20,7 @@ use crate::users::{Party, Trust};
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Question {
     /// From the agent, which goes on with [`ToRelay`] and hears [`FromRelay`].
-    Attach(Vec<Trust>),
+    Attach(NodeId, Vec<Trust>),
     /// Answered by a [`Row`] for each port.
     List,
     /// For whom is your socket with this inode? Answered by an `Option<Party>`.
@@ -72,9 +72,20 @@ pub struct Usage {
     /// Who holds its socket.
     pub server: Option<Party>,
     /// One for each connection.
-    pub clients: Vec<Party>,
+    pub clients: Vec<Client>,
     /// From and to other nodes, in the last second; the kernel counts none within one.
     pub messages_per_s: u64,
+}
+
+/// One connection to a port.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Client {
+    /// Who has made it.
+    pub party: Party,
+    /// Tells it from the others.
+    pub inode: u64,
+    /// So far, in both directions, if it is relayed.
+    pub bytes: Option<u64>,
 }
 
 /// All ports of the cluster; `root` is the directory of all homes.

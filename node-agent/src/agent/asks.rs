@@ -135,6 +135,11 @@ impl Agent {
                 let asked = async move { admitter.rotate().await };
                 return agree(caller, "cannot replace the cluster's authority", reply, asked);
             }
+            Request::Connections => {
+                let found = self.connections();
+                tokio::spawn(async move { answer(&reply, Response::Connections(found.await)) });
+                return;
+            }
             Request::Passages => {
                 let (told, others) = (self.node.me.addr, self.node.reach.others());
                 let trying = self.peers.passages(&self.programs.nursery, told, others);

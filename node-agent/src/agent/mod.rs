@@ -40,6 +40,7 @@ mod conversation;
 mod credentials;
 mod error;
 mod event;
+mod flows;
 pub(crate) mod identity;
 mod jobs;
 mod local;

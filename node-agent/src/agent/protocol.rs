@@ -10,6 +10,7 @@ use tui::model::{Closed, Flow, LoggedEvent, MoveInProgress, Process};
 use wardens::control::{Accept, Offer};
 
 use super::balance::talk::{Room, RoomAnswer, Wish};
+use super::flows::Held;
 use super::peers::passage::Echo;
 use crate::members::Member;
 use crate::mover::Refusal;
@@ -77,6 +78,8 @@ pub enum PeerRequest {
     },
     /// These are my ports; answered by `Noted`. Only for those who tell that they have ports.
     Ports(Listing),
+    /// Which ends of pipes and connections have your programs? Answered by `Ends`; only for those who tell that they know it.
+    Ends,
 }
 
 /// What the other answers.
@@ -104,6 +107,8 @@ pub enum PeerResponse {
     Facts(Facts),
     /// To `Echo`: where, if there is a free port.
     Echo(Option<Echo>),
+    /// To `Ends`.
+    Ends(Vec<Held>),
 }
 
 /// An agent introduces itself.

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+use tui::model::Talker;
 
 /// What gets through between this node and the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,4 +137,19 @@ pub struct TokenInfo {
     pub id: String,
     /// When it stops to hold, in seconds since 1970-01-01 UTC.
     pub expires_unix_s: u64,
+}
+
+/// One pipe or connection between two programs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Connection {
+    /// The writer of a pipe; otherwise either.
+    pub from: Talker,
+    /// The other one.
+    pub to: Talker,
+    /// `pipe`, `unix` or `tcp`.
+    pub by: String,
+    /// Of its ends, at their homes.
+    pub inodes: [u64; 2],
+    /// So far, in both directions, if somebody counts them.
+    pub bytes: Option<u64>,
 }

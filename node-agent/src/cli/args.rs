@@ -165,6 +165,8 @@ pub enum Verb {
     Doctor(ReadArgs),
     /// Watch nodes, processes and flows in the terminal
     Top,
+    /// Tell which programs talk to each other, and whether across nodes
+    Flows(ReadArgs),
     /// Make nodes on this machine, to try things out
     Dev(DevArgs),
     /// Tell what happened, and why

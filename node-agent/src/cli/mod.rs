@@ -29,6 +29,7 @@ mod cluster;
 mod dev;
 mod doctor;
 mod drain;
+mod flows;
 pub mod jobs;
 mod movement;
 mod output;
@@ -110,6 +111,7 @@ fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
             ::jobs::parent::main(&record, run::tell_of_task)
         }
         Verb::Doctor(args) => doctor::doctor(&common, args.json),
+        Verb::Flows(args) => wait(&common, flows::flows(&common, args.json)),
         Verb::Top => top::top(&common),
         Verb::Dev(args) => dev::dev(&common, &args),
         Verb::Events(args) => show::events(&common, &args),

@@ -8,12 +8,13 @@ use machine::exit::{ExitCode, Failure};
 use rustix::process::{Pid, kill_process};
 use time::UtcOffset;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{interval, timeout};
+use tokio::time::{interval, sleep, timeout};
 use tui::model::ProcessRef;
 use tui::terminal::Terminal;
 use tui::{App, Event, Request as Wish, Theme};
 
 use super::args::{Color, Common};
+use super::flows::Meter;
 use super::movement::explained;
 use super::show::view;
 use super::{block_on, connect};
@@ -73,7 +74,10 @@ pub(super) fn show(
 /// Sends a view every second, or why there is none, until the dashboard or the process ends.
 fn feed(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<Event>) {
     let feeding = block_on(async {
-        let mut stop = pin!(stop);
+        let mut stop = pin!(async {
+            tokio::select! { () = stop => {}
+            () = feed_conversations(common, events) => {} }
+        });
         let mut seconds = interval(PERIOD);
         let mut client = None;
         loop {
@@ -105,6 +109,20 @@ fn feed(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<E
     if let Err(failure) = feeding {
         // The dashboard may have ended meanwhile.
         let _ = events.send(Event::Disconnected(failure.to_string()));
+    }
+}
+
+/// Until the dashboard ends. Forwarded calls have their own place there.
+async fn feed_conversations(common: &Common, events: &mpsc::Sender<Event>) {
+    let mut meter = Meter::default();
+    loop {
+        // The view tells of an agent that does not answer.
+        let mut conversations = meter.look(common).await.unwrap_or_default();
+        conversations.retain(|conversation| conversation.by != "calls");
+        if events.send(Event::Conversations(conversations)).is_err() {
+            return;
+        }
+        sleep(CONVERSATIONS_EVERY).await;
     }
 }
 
@@ -150,5 +168,8 @@ fn send_signal(pid: u32, number: i32, wish: &Wish) -> Result<String, Failure> {
 }
 
 const PERIOD: Duration = Duration::from_secs(1);
+
+/// Each look has the homes read the descriptors of their programs.
+const CONVERSATIONS_EVERY: Duration = Duration::from_secs(5);
 
 const ANSWER_MAX: Duration = Duration::from_secs(3);

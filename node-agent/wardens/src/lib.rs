@@ -29,7 +29,6 @@ pub mod control;
 pub mod decide;
 pub mod lease;
 
-mod alert;
 mod backlog;
 mod bulk;
 mod clocks;

@@ -13,7 +13,7 @@ use crate::app::dialog::Dialog;
 use crate::app::filter::Filter;
 use crate::app::sort::Sort;
 use crate::event::{Event, Request};
-use crate::model::{Node, Process, ProcessRef, VIEW_VERSION, View};
+use crate::model::{Conversation, Node, Process, ProcessRef, VIEW_VERSION, View};
 use crate::theme::Theme;
 
 /// How long a message stays in the status line.
@@ -33,6 +33,7 @@ pub struct App {
     pub(crate) view: Option<View>,
     /// The newest view while the picture is held.
     held_back: Option<View>,
+    pub(crate) conversations: Vec<Conversation>,
     pub(crate) paused: bool,
     /// Why the agent does not answer.
     pub(crate) unreachable: Option<String>,
@@ -83,6 +84,12 @@ pub fn update(app: &mut App, event: Event) -> Option<Request> {
             app.receive(view);
             None
         }
+        Event::Conversations(conversations) => {
+            if !app.paused {
+                app.conversations = conversations;
+            }
+            None
+        }
         Event::Tick(now) => {
             app.now = now;
             app.notice.take_if(|notice| notice.until <= now);
@@ -121,6 +128,7 @@ impl App {
             node: Cursor::default(),
             process: Cursor::default(),
             flow_scroll: 0,
+            conversations: Vec::new(),
             event_scroll: 0,
             rate: RATE_AT_START,
             page_rows: 8,

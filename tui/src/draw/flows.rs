@@ -1,4 +1,4 @@
-//! Traffic between nodes: as a line, a list or a matrix, by the room there is.
+//! Traffic between nodes: as a line, a list or a matrix, by the room there is. Below it, which program talks to which.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::draw::layout::top;
 use crate::draw::table::{Cell, Column, table};
 use crate::draw::text::{bytes_rate, count, put, put_right};
 use crate::draw::{Frame, nothing};
-use crate::model::{Flow, FlowKind, View};
+use crate::model::{Conversation, Flow, FlowKind, View};
 
 /// Columns of the matrix: the sender's name, and each receiver.
 const FROM_COLUMN: u16 = 9;
@@ -24,11 +24,49 @@ const COLUMNS: &[Column] = &[
     Column::fixed("BYTES/s", 7, 0).right(),
 ];
 
+const PROGRAM_COLUMNS: &[Column] = &[
+    Column::up_to("PROGRAM", 28, 0),
+    Column::up_to("TALKS TO", 28, 0),
+    Column::up_to("BY", 24, 1),
+    Column::fixed("BYTES/s", 7, 2).right(),
+];
+
 /// Draws the pane.
 pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
     let focused = app.pane == Pane::Flows;
     let frame = Frame { title: "3 Flows", note: "calls and bytes per second", focused, boxed };
     let inner = frame.draw(buffer, area, app);
+    let room = if app.view.as_ref().is_some_and(|view| !view.flows.is_empty()) {
+        inner.height / 2
+    } else {
+        inner.height
+    };
+    let lines = u16::try_from(app.conversations.len() + 1).unwrap_or(u16::MAX).min(room);
+    if lines < 2 {
+        return nodes(buffer, inner, app, focused);
+    }
+    if room == inner.height {
+        return programs(buffer, inner, app);
+    }
+    let (upper, lower) = top(inner, inner.height - lines);
+    nodes(buffer, upper, app, focused);
+    programs(buffer, lower, app);
+}
+
+/// Those whose bytes go between nodes stand out.
+fn programs(buffer: &mut Buffer, area: Rect, app: &App) {
+    let row = |conversation: &Conversation| {
+        let Conversation { from, to, by, crosses_nodes, bytes_per_s, .. } = conversation;
+        let style = if *crosses_nodes { app.theme.heading() } else { app.theme.plain() };
+        [from.to_string(), to.to_string(), by.clone(), bytes_per_s.map_or("?".to_owned(), bytes_rate)]
+            .map(|text| (text, style))
+            .to_vec()
+    };
+    let rows: Vec<Vec<Cell>> = app.conversations.iter().map(row).collect();
+    table(buffer, area, PROGRAM_COLUMNS, &rows, None, false, app.theme);
+}
+
+fn nodes(buffer: &mut Buffer, inner: Rect, app: &App, focused: bool) {
     let Some(view) = app.view.as_ref().filter(|view| !view.flows.is_empty()) else {
         nothing(buffer, inner, app, "no traffic between nodes");
         return;

@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use machine::proc::unix_ms;
 use migration::sys::readiness;
@@ -128,10 +128,16 @@ impl Registrar {
                 // Whatever it says, everything is looked at.
                 let _ = watcher.async_io(Interest::READABLE, read).await;
             };
-            pause =
-                if timeout(pause, change).await.is_ok() { SCAN_SOON } else { (pause * 4).min(SCAN_EVERY) };
+            let longest = if self.own.borrow().ports.is_empty() { SCAN_NOTHING_EVERY } else { SCAN_EVERY };
+            pause = if timeout(pause.min(longest), change).await.is_ok() {
+                SCAN_SOON
+            } else {
+                (pause * 4).min(longest)
+            };
+            let began = Instant::now();
             self.scan(top.clone(), watcher.clone()).await;
-            sleep(SCAN_SOON).await;
+            // Whoever changes files without a rest gets a part of a processor for it.
+            sleep((began.elapsed() * 4).clamp(SCAN_SOON, SCAN_EVERY / 2)).await;
         }
     }
 
@@ -156,4 +162,5 @@ impl Registrar {
 }
 
 const SCAN_EVERY: Duration = Duration::from_secs(1);
+const SCAN_NOTHING_EVERY: Duration = Duration::from_secs(30);
 const SCAN_SOON: Duration = Duration::from_millis(15);

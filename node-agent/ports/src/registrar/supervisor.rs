@@ -57,7 +57,8 @@ struct Supervisor<'a> {
 impl Supervisor<'_> {
     async fn step(&mut self) -> io::Result<()> {
         let root = &self.registrar.root;
-        if let Some(conversation) = control::ask(root, &Question::Attach(self.orders.trust.clone())).await? {
+        let attach = Question::Attach(self.orders.settings.node_id, self.orders.trust.clone());
+        if let Some(conversation) = control::ask(root, &attach).await? {
             // It has ended, in whatever way: the next step sees to that.
             let _ = self.converse(conversation).await;
             sleep(AFTER_AN_END).await;

@@ -1,6 +1,5 @@
 //! The relay's socket, where the agent tells it of the cluster and users ask about ports.
 
-use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,7 +18,7 @@ use crate::control::{Conversation, FromRelay, Question, Row, Usage};
 use crate::names::{Contact, Name};
 
 pub(super) async fn serve(relay: &Rc<Relay>, listener: UnixListener) {
-    let places: RefCell<HashMap<u32, Rc<Semaphore>>> = RefCell::default();
+    let mut places = HashMap::new();
     loop {
         let accepted =
             listener.accept().await.and_then(|(stream, _)| Ok((stream.peer_cred()?.uid(), stream)));
@@ -27,9 +26,8 @@ pub(super) async fn serve(relay: &Rc<Relay>, listener: UnixListener) {
             sleep(ACCEPT_AGAIN).await;
             continue;
         };
-        let places = Rc::clone(
-            places.borrow_mut().entry(uid).or_insert_with(|| Rc::new(Semaphore::new(QUESTIONS_PER_USER_MAX))),
-        );
+        let places =
+            Rc::clone(places.entry(uid).or_insert_with(|| Rc::new(Semaphore::new(QUESTIONS_PER_USER_MAX))));
         let (relay, (reader, writer)) = (Rc::clone(relay), stream.into_split());
         spawn_local(async move {
             if let Ok(_place) = places.try_acquire() {
@@ -46,7 +44,11 @@ async fn answer(
     (mut reader, mut writer): Conversation,
 ) -> Result<(), FrameError> {
     match reader.recv().await?.map(|(question, _)| question) {
-        Some(Question::Attach(trust)) if uid == rustix::process::geteuid().as_raw() => {
+        Some(Question::Attach(node, trust)) if uid == rustix::process::geteuid().as_raw() => {
+            if node != relay.settings.node_id {
+                relay.dismissed.notify_one();
+                return Ok(());
+            }
             relay.trust.replace(trust);
             let mut notices = relay.agent.lock().await;
             let contact =
@@ -62,10 +64,7 @@ async fn answer(
                 }
             }
         }
-        Some(Question::Who(inode)) => {
-            let client = relay.tickets.clients.borrow().get(&inode.into()).cloned();
-            writer.send(&client, &[]).await
-        }
+        Some(Question::Who(inode)) => writer.send(&relay.tickets.client(inode.into()), &[]).await,
         Some(Question::List) => {
             for row in list(relay).await {
                 writer.send(&row, &[]).await?;

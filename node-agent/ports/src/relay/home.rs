@@ -1,13 +1,13 @@
 //! What other relays ask of this node's ports.
 
 use std::collections::HashMap;
-use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::rc::Rc;
 
-use machine::{proc, sockets};
+use machine::proc;
+use machine::sockets::{self, Open};
 use rustix::net::SocketAddrUnix;
 use tokio::task::spawn_blocking;
 
@@ -17,7 +17,7 @@ use super::line::Line;
 use super::link::Stream;
 use super::protocol::Opening;
 use super::ticket::Ticket;
-use crate::control::Usage;
+use crate::control::{Client, Usage};
 use crate::end::{End, Shape};
 use crate::names::{Kind, Name};
 use crate::unix;
@@ -84,11 +84,15 @@ pub(super) async fn usage(relay: &Relay) -> HashMap<Name, Usage> {
     let (node, names) = (relay.settings.node_name.clone(), relay.nodes.own_names(relay.settings.node_id));
     let rate = |name: Name| (relay.tickets.traffic(format!("{node}/{name}")).messages_per_s.get(), name);
     let rates: Vec<_> = names.into_iter().map(rate).collect();
-    let (top, afar) = (relay.settings.root.join(&node), relay.tickets.clients.borrow().clone());
+    let (top, afar) = (relay.settings.root.join(&node), relay.tickets.clients());
     let look = move || {
-        let (sockets, mut holders) = (sockets::all(), holders(&node));
-        holders.extend(afar);
+        let (sockets, holders) = (sockets::all(), holders(&node));
         let holder = |inode: u32| holders.get(&inode.into()).cloned();
+        let client = |inode: u32| {
+            afar.get(&inode.into())
+                .cloned()
+                .or_else(|| Some(Client { party: holder(inode)?, inode: inode.into(), bytes: None }))
+        };
         let one = |(messages_per_s, name): (u64, Name)| {
             let file = top
                 .join(name.path())
@@ -105,7 +109,7 @@ pub(super) async fn usage(relay: &Relay) -> HashMap<Name, Usage> {
                 name,
                 Usage {
                     server,
-                    clients: clients.filter_map(|socket| holder(socket.inode)).collect(),
+                    clients: clients.filter_map(|socket| client(socket.inode)).collect(),
                     messages_per_s,
                 },
             ))
@@ -122,12 +126,10 @@ fn holders(node: &str) -> HashMap<u64, Party> {
     for process in processes {
         let user = User { uid: process.uids[1], gid: process.gids[1], groups: Vec::new() };
         let party = Party { node: node.into(), pid: process.pid, program: process.comm.into(), user };
-        let descriptors = fs::read_dir(format!("/proc/{}/fd", process.pid)).into_iter().flatten().flatten();
-        let inode = |entry: fs::DirEntry| {
-            entry.path().read_link().ok()?.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
-        };
-        for inode in descriptors.filter_map(inode) {
-            holders.entry(inode).or_insert_with(|| party.clone());
+        for open in sockets::open_in(process.pid) {
+            if let Open::Socket(inode) = open {
+                holders.entry(inode).or_insert_with(|| party.clone());
+            }
         }
     }
     holders

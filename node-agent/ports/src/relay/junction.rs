@@ -107,8 +107,8 @@ impl Junction {
     /// False behind the last message. `may_circle`: a relay may have put it where it was read.
     pub(super) fn send(&self, read: Read, to: &Outlet, may_circle: bool) -> io::Result<bool> {
         let Read::Message(bytes, rights) = read else { return Ok(false) };
+        self.ticket.count(bytes.len());
         to.send(bytes, export::all(rights, &self.ticket, may_circle)?);
-        self.ticket.count();
         Ok(true)
     }
 
@@ -144,7 +144,7 @@ impl Junction {
                 let rights = import::all(rights, &self.ticket).await?;
                 if self.end.write(&bytes, rights, Some(self.ticket.worker.credentials)).await? {
                     line.delivered();
-                    self.ticket.count();
+                    self.ticket.count(bytes.len());
                 } else if self.end.is_closed() {
                     return Ok(ControlFlow::Break(None));
                 } else if self.outlet.ledger().is_first_loss() {

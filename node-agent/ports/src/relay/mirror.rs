@@ -25,7 +25,7 @@ use super::protocol::Opening;
 use super::ticket::Ticket;
 use super::{Relay, Settings, datagrams};
 use crate::end::{End, Shape};
-use crate::names::{Kind, Port};
+use crate::names::{HOME, Kind, Port};
 use crate::registrar::directory;
 use crate::unix;
 use crate::users::{Party, User};
@@ -83,8 +83,9 @@ pub(super) async fn keep(relay: &Rc<Relay>) {
 }
 
 /// Removes the files of all other homes.
-pub(super) fn sweep(Settings { root, node_name, .. }: &Settings) -> io::Result<()> {
-    let others = fs::read_dir(root)?.flatten().filter(|entry| entry.file_name() != **node_name);
+pub(super) fn sweep(root: &Path) -> io::Result<()> {
+    let own = root.join(HOME).read_link()?;
+    let others = fs::read_dir(root)?.flatten().filter(|entry| entry.file_name() != own);
     others
         .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
         .try_for_each(|entry| fs::remove_dir_all(entry.path()))

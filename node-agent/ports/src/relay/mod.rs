@@ -18,12 +18,13 @@ use std::path::PathBuf;
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
+use machine::alert::Alert;
 use machine::exit::chain;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{Mutex, mpsc, oneshot};
-use tokio::task::LocalSet;
+use tokio::sync::{Mutex, Notify, mpsc, oneshot};
+use tokio::task::{LocalSet, spawn_local};
 use tokio::time::sleep;
 use transport::NodeId;
 use transport::endpoint::{Options, Profile, Pulse, Tasks, WardenEndpoint};
@@ -39,6 +40,8 @@ use junction::Junction;
 mod datagrams;
 mod desk;
 mod export;
+#[cfg(test)]
+mod fuzz;
 mod home;
 mod import;
 mod junction;
@@ -87,8 +90,12 @@ struct Relay {
     offers: RefCell<HashMap<protocol::Token, oneshot::Sender<link::Stream>>>,
     /// Held while the usage of the ports is found out.
     looking: Mutex<()>,
+    /// This machine has left its cluster, and is another node.
+    dismissed: Notify,
     /// What was noted lately, and when.
     noted: RefCell<HashMap<String, Instant>>,
+    /// Hears of each short message: the next one may follow sooner than a thread wakes.
+    alert: mpsc::UnboundedSender<()>,
     notices: mpsc::Sender<Text>,
     /// Their other end; held while an agent is attached.
     agent: Mutex<mpsc::Receiver<Text>>,
@@ -121,6 +128,11 @@ async fn serve(settings: Settings) -> io::Result<()> {
     let listener = UnixListener::bind(control::socket(&settings.root))?;
     fs::set_permissions(control::socket(&settings.root), Permissions::from_mode(0o666))?;
     let (notices, agent) = mpsc::channel(NOTED_MAX);
+    let (alert, mut messages) = mpsc::unbounded_channel();
+    spawn_local(async move {
+        let mut alert = Alert::default();
+        while alert.next(&mut messages).await.is_some() {}
+    });
     let relay = Rc::new(Relay {
         settings,
         endpoint,
@@ -131,7 +143,9 @@ async fn serve(settings: Settings) -> io::Result<()> {
         borrowed: RefCell::default(),
         offers: RefCell::default(),
         looking: Mutex::new(()),
+        dismissed: Notify::new(),
         noted: RefCell::default(),
+        alert,
         notices,
         agent: Mutex::new(agent),
     });
@@ -140,12 +154,13 @@ async fn serve(settings: Settings) -> io::Result<()> {
     }
     writeln!(io::stdout())?;
     tokio::select! {
-        () = desk::serve(&relay, listener) => {}
-        () = mirror::keep(&relay) => {}
-        () = relay.accept_links() => {}
-        () = relay.while_needed() => {}
-        _ = terminate.recv() => {}
-    }
+            () = desk::serve(&relay, listener) => {}
+            () = mirror::keep(&relay) => {}
+            () = relay.accept_links() => {}
+            () = relay.while_needed() => {}
+            () = relay.dismissed.notified() => {}
+    _ = terminate.recv() => {}
+        }
     relay.endpoint.close().await;
     Ok(())
 }
@@ -191,7 +206,7 @@ impl Relay {
 
 /// Removes all that a relay makes; its socket last, by which the agent knows that something is left.
 fn sweep(settings: &Settings) -> io::Result<()> {
-    mirror::sweep(settings)?;
+    mirror::sweep(&settings.root)?;
     // After a clean end they are not there.
     let _ = fs::remove_dir_all(own_ports(settings));
     let _ = fs::remove_file(control::socket(&settings.root));

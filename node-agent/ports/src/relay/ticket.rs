@@ -10,6 +10,7 @@ use machine::proc::user_name;
 use tokio::task::spawn_local;
 
 use super::Relay;
+use crate::control::Client;
 use crate::users::{Party, User};
 use crate::worker::Worker;
 
@@ -24,6 +25,8 @@ pub(super) struct Ticket {
     uid: u32,
     /// The socket for which `who` names the client.
     inode: Option<u64>,
+    /// In both directions.
+    bytes: Rc<Cell<u64>>,
 }
 
 /// What goes through the relay for one port.
@@ -43,8 +46,11 @@ pub(super) struct Tickets {
     workers: RefCell<HashMap<User, (Rc<Worker>, Instant)>>,
     traffic: RefCell<HashMap<String, Rc<Traffic>>>,
     /// By the inode of the socket that stands for each at its server.
-    pub(super) clients: RefCell<HashMap<u64, Party>>,
+    clients: RefCell<HashMap<u64, Counted>>,
 }
+
+/// With the bytes of its connection.
+type Counted = (Party, Rc<Cell<u64>>);
 
 impl Relay {
     /// For a client at another node, if that may speak for him.
@@ -98,7 +104,7 @@ impl Relay {
             )));
         }
         *count += 1;
-        Ok(Ticket { relay: Rc::clone(self), port, worker, bearer, uid, inode: None })
+        Ok(Ticket { relay: Rc::clone(self), port, worker, bearer, uid, inode: None, bytes: Rc::default() })
     }
 }
 
@@ -108,11 +114,16 @@ impl Ticket {
     }
 
     pub(super) fn name_client(&mut self, inode: u64, client: Party) {
-        self.relay.tickets.clients.borrow_mut().insert(inode, client);
+        self.relay.tickets.clients.borrow_mut().insert(inode, (client, Rc::clone(&self.bytes)));
         self.inode = Some(inode);
     }
 
-    pub(super) fn count(&self) {
+    pub(super) fn count(&self, bytes: usize) {
+        if bytes <= SHORT_BYTES {
+            // Its receiver is gone only when the relay ends.
+            let _ = self.relay.alert.send(());
+        }
+        self.bytes.update(|before| before + bytes as u64);
         self.port.messages.update(|messages| messages + 1);
     }
 
@@ -148,6 +159,17 @@ impl Tickets {
         Ok(worker)
     }
 
+    pub(super) fn client(&self, inode: u64) -> Option<Party> {
+        self.clients.borrow().get(&inode).map(|(party, _)| party.clone())
+    }
+
+    pub(super) fn clients(&self) -> HashMap<u64, Client> {
+        let client = |(&inode, (party, bytes)): (&u64, &Counted)| {
+            (inode, Client { party: party.clone(), inode, bytes: Some(bytes.get()) })
+        };
+        self.clients.borrow().iter().map(client).collect()
+    }
+
     pub(super) fn traffic(&self, name: String) -> Rc<Traffic> {
         Rc::clone(
             self.traffic
@@ -171,6 +193,7 @@ impl Tickets {
     }
 }
 
+const SHORT_BYTES: usize = 4096;
 const PER_USER_MAX: usize = 2000;
 const WORKERS_MAX: usize = 512;
 const WORKER_KEPT: Duration = Duration::from_secs(30);

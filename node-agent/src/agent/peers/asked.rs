@@ -44,6 +44,11 @@ impl Agent {
                 }
                 PeerResponse::Noted
             }
+            PeerRequest::Ends => {
+                let ends = self.held_ends();
+                tokio::spawn(async move { reply.send(PeerResponse::Ends(ends.await)) });
+                return;
+            }
             PeerRequest::WardenGone { process, key } => {
                 self.on_peer_warden_gone(id, process, key);
                 PeerResponse::Noted

@@ -11,6 +11,7 @@ use tui::model::EventLevel;
 
 use super::passage::ECHOES;
 use super::{DialError, Peer, REMOVED, ask, facts};
+use crate::agent::flows::TELLS_ENDS;
 use crate::agent::identity::Presence;
 use crate::agent::jobs::Jobs;
 use crate::agent::log::About;
@@ -76,7 +77,11 @@ impl Agent {
     /// What others may ask about this node.
     pub(in crate::agent) fn own_facts(&self) -> Facts {
         let facts = self.node.presence.tell(Facts::default());
-        facts.with(ADDRESSES, &self.node.reach.others()).with(ECHOES, &true).with(HAS_PORTS, &true)
+        facts
+            .with(ADDRESSES, &self.node.reach.others())
+            .with(ECHOES, &true)
+            .with(HAS_PORTS, &true)
+            .with(TELLS_ENDS, &true)
     }
 
     pub(in crate::agent) fn on_hello(&mut self, id: NodeId, hello: Hello) {

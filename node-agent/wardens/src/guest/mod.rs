@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use ipc_home::guest::{Guest, Terms};
 use ipc_home::protocol::{FromBody, ToBody};
+use machine::alert::Alert;
 use migration::arrive::body::FilterInstruction;
 use migration::arrive::groups::Groups;
 use migration::arrive::init::FamilyInit;
@@ -41,7 +42,6 @@ use transport::{Facts, KeyHash, ProcessId};
 use self::build::Preparation;
 use self::lease::{UNHEARD, reason};
 use self::obey::{Wanted, Words};
-use crate::alert::Alert;
 use crate::backlog::{Backlog, Load, Stream};
 use crate::bulk::{Bulk, Order, Receiver, Rest, Sent};
 use crate::common::{Asked, Readiness, watch};

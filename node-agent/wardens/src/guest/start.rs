@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipc_home::guest::Terms;
+use machine::alert::Alert;
 use migration::arrive::groups::Groups;
 use migration::process::tracee::Waiter;
 use tokio::sync::mpsc;
@@ -16,7 +17,6 @@ use transport::identity::WardenKey;
 use super::lease::{LEASE_MAX, UNHEARD, leave_word};
 use super::obey::Words;
 use super::{Event, GuestWarden, Stage, lines};
-use crate::alert::Alert;
 use crate::backlog::Backlog;
 use crate::common::{for_calls, listen};
 use crate::control::Accept;
@@ -89,7 +89,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
         refused_told: (0, Instant::now()),
         groups: Groups::default(),
         memory_kills: 0,
-        alert: Alert::new(),
+        alert: Alert::default(),
         sending: None,
         orders: VecDeque::new(),
         given_up: VecDeque::new(),

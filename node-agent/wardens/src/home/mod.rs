@@ -35,6 +35,7 @@ use std::time::Duration;
 use ipc_home::confinement::Bounds;
 use ipc_home::deputy::{Deputy, SharedMemory};
 use ipc_home::residence::Residence;
+use machine::alert::Alert;
 use machine::config::home_warden_file;
 use migration::back::staging::Staging;
 use migration::cpu::Level;
@@ -60,7 +61,6 @@ use self::readers::Leases;
 use self::refused::Refused;
 use self::relocate::Move;
 use self::summons::Summons;
-use crate::alert::Alert;
 use crate::bulk::{Bulk, Progress};
 use crate::common::{Asked, Readiness, describe, for_calls, listen, watch};
 use crate::decide::turn::{self, Turn};
@@ -183,7 +183,7 @@ pub(super) async fn run(pid: u32, settings: &Settings) -> Result<(), String> {
         bounds: None,
         doze: None,
         visitors: Visitors::default(),
-        alert: Alert::new(),
+        alert: Alert::default(),
     };
     let ended = warden.serve().await;
     let _ = std::fs::remove_file(&settings.control);

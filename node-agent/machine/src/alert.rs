@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::UnboundedReceiver;
 
-/// How long a warden has waited lately, and so whether it stays awake.
+/// How long a warden or a relay has waited lately, and so whether it stays awake.
 #[derive(Debug)]
-pub(super) struct Alert {
+pub struct Alert {
     /// Mean of the last waits, each one counted with [`WAIT_MAX`] at most.
     mean: Duration,
     /// Until then others need the processor more.
@@ -21,14 +21,16 @@ pub(super) struct Alert {
     alone: u32,
 }
 
-impl Alert {
+impl Default for Alert {
     /// Asleep at first.
-    pub(super) fn new() -> Alert {
+    fn default() -> Alert {
         Alert { mean: WAIT_MAX, asleep_until: None, rest: REST_MIN, alone: 0 }
     }
+}
 
+impl Alert {
     /// The next event; `None` when nobody is left to send one.
-    pub(super) async fn next<T>(&mut self, inbox: &mut UnboundedReceiver<T>) -> Option<T> {
+    pub async fn next<T>(&mut self, inbox: &mut UnboundedReceiver<T>) -> Option<T> {
         let began = Instant::now();
         let event = match self.awake(inbox, began).await {
             Some(event) => Some(event),
@@ -110,7 +112,7 @@ mod tests {
 
     #[test]
     fn calls_without_pause_keep_it_awake_and_a_pause_lets_it_sleep() {
-        let mut alert = Alert::new();
+        let mut alert = Alert::default();
         (0..30).for_each(|_| alert.note(Duration::from_micros(90)));
         assert!(alert.mean < MEAN_MAX);
         (0..2).for_each(|_| alert.note(Duration::from_secs(5)));
@@ -119,7 +121,7 @@ mod tests {
 
     #[test]
     fn whoever_needs_the_processor_gets_it_for_longer_and_longer() {
-        let mut alert = Alert::new();
+        let mut alert = Alert::default();
         let rests: Vec<Duration> = (0..12).map(|_| alert.give_way()).collect();
         assert_eq!((rests[0], rests[1], rests[11]), (REST_MIN, REST_MIN * 2, REST_MAX));
         (1..ALONE).for_each(|_| alert.was_alone());
@@ -130,7 +132,7 @@ mod tests {
 
     #[test]
     fn calls_now_and_then_never_wake_it() {
-        let mut alert = Alert::new();
+        let mut alert = Alert::default();
         for _ in 0..50 {
             alert.note(Duration::from_micros(90));
             alert.note(Duration::from_millis(1));

@@ -1,0 +1,153 @@
+//! `homing flows`: who talks to whom. The agents know pipes and connections, the relay ports, the view forwarded calls.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
+
+use machine::exit::Failure;
+use ports::control::{self, Row};
+use ports::users::Party;
+use serde_json::json;
+use tui::model::{Conversation, Process, Talker};
+
+use super::args::Common;
+use super::table::{self, Align, Column, Table};
+use super::{colourful, connect, print, print_json, show};
+use crate::api::client::unexpected;
+use crate::api::{Connection, Request, Response};
+
+pub(super) async fn flows(common: &Common, is_json: bool) -> Result<(), Failure> {
+    let mut meter = Meter::default();
+    meter.look(common).await?;
+    tokio::time::sleep(MEASURED_FOR).await;
+    let flows = meter.look(common).await?;
+    if is_json {
+        return print_json(&json!({ "flows": flows }));
+    }
+    let mut table = Table::new(COLUMNS);
+    for Conversation { from, to, by, connections, crosses_nodes, bytes_per_s } in flows {
+        #[allow(clippy::cast_possible_truncation, reason = "parts of a byte are not shown")]
+        let rate = bytes_per_s.map_or("unknown".into(), |rate| table::bytes(rate as u64));
+        let crosses = if crosses_nodes { "yes" } else { "no" };
+        table.row(vec![from.to_string(), to.to_string(), by, connections.to_string(), crosses.into(), rate]);
+    }
+    print(&table.render(colourful(common.color)))
+}
+
+/// Rates are what has been counted since the last look.
+#[derive(Default)]
+pub(super) struct Meter {
+    counted: HashMap<(String, [u64; 2]), (u64, Instant)>,
+}
+
+impl Meter {
+    /// The fastest come first, then those that cross nodes.
+    pub(super) async fn look(&mut self, common: &Common) -> Result<Vec<Conversation>, Failure> {
+        let mut agent = connect(common).await?;
+        let processes = show::view(&mut agent, false).await?.processes;
+        let mut connections = match agent.ask(&Request::Connections, |_, _| {}).await? {
+            Response::Connections(connections) => connections,
+            other => return Err(unexpected(&other)),
+        };
+        // A relay that has just ended has no connections.
+        for port in control::list(&common.dirs().ports())
+            .await
+            .unwrap_or_default()
+            .into_iter()
+            .filter_map(of_port)
+            .flatten()
+        {
+            connections
+                .retain(|other| other.to.home != port.to.home || !other.inodes.contains(&port.inodes[0]));
+            connections.push(port);
+        }
+        let mut all = self.sum_up(connections, &processes);
+        all.extend(
+            processes
+                .iter()
+                .filter(|process| process.at != process.home && process.calls_per_s > 0.0)
+                .map(of_calls),
+        );
+        let rate = |conversation: &Conversation| conversation.bytes_per_s.unwrap_or(0.0);
+        all.sort_by(|one, other| {
+            rate(other).total_cmp(&rate(one)).then(other.crosses_nodes.cmp(&one.crosses_nodes))
+        });
+        Ok(all)
+    }
+
+    fn sum_up(&mut self, connections: Vec<Connection>, processes: &[Process]) -> Vec<Conversation> {
+        let (before, now, mut all) = (std::mem::take(&mut self.counted), Instant::now(), BTreeMap::new());
+        for Connection { mut from, mut to, by, inodes, bytes } in connections {
+            for talker in [&mut from, &mut to] {
+                let known =
+                    processes.iter().find(|process| process.pid == talker.pid && process.home == talker.home);
+                known.into_iter().for_each(|process| talker.at.clone_from(&process.at));
+            }
+            let key = (to.home.clone(), inodes);
+            let rate = bytes.zip(before.get(&key)).map(|(bytes, (former, at))| {
+                bytes.saturating_sub(*former) as f32 / (now - *at).as_secs_f32()
+            });
+            self.counted.extend(bytes.map(|bytes| (key, (bytes, now))));
+            let crosses_nodes = [&from.at, &to.home, &to.at].into_iter().any(|node| *node != from.home);
+            let sum = all.entry((from.clone(), to.clone(), by.clone()));
+            let sum = sum.or_insert(Conversation {
+                from,
+                to,
+                by,
+                connections: 0,
+                crosses_nodes,
+                bytes_per_s: None,
+            });
+            sum.connections += 1;
+            sum.bytes_per_s = sum.bytes_per_s.into_iter().chain(rate).reduce(|one, other| one + other);
+        }
+        all.into_values().collect()
+    }
+}
+
+fn of_port(Row { home, port, usage }: Row) -> Option<impl Iterator<Item = Connection>> {
+    let talker = |Party { node, pid, program, .. }| Talker {
+        home: node.to_string(),
+        pid,
+        command: program.into(),
+        at: node.into(),
+    };
+    let (usage, by) = (usage?, format!("{home}/{}", port.name));
+    let to = talker(usage.server?);
+    Some(usage.clients.into_iter().map(move |client| Connection {
+        from: talker(client.party),
+        to: to.clone(),
+        by: by.clone(),
+        inodes: [client.inode; 2],
+        bytes: client.bytes,
+    }))
+}
+
+fn of_calls(process: &Process) -> Conversation {
+    let program =
+        process.command.split(' ').next().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
+    let [from, to] = [&process.at, &process.home].map(|at| Talker {
+        home: process.home.clone(),
+        pid: process.pid,
+        command: program.into(),
+        at: at.clone(),
+    });
+    Conversation {
+        from,
+        to,
+        by: "calls".into(),
+        connections: 1,
+        crosses_nodes: true,
+        bytes_per_s: Some(process.call_bytes_per_s),
+    }
+}
+
+const COLUMNS: &[Column] = &[
+    ("PROGRAM", Align::Left),
+    ("TALKS TO", Align::Left),
+    ("BY", Align::Left),
+    ("COUNT", Align::Right),
+    ("CROSSES", Align::Left),
+    ("BYTES/s", Align::Right),
+];
+
+const MEASURED_FOR: Duration = Duration::from_secs(1);
