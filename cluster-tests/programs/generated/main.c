@@ -19,6 +19,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/prctl.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
@@ -32,9 +33,11 @@ static void play(void)
     become(0);
     open_world();
     for (int step = 0; step < STEPS; step++) {
-        if (chance(STEPS_PER_SCENE) == 0)
+        if (chance(STEPS_PER_SCENE) == 0) {
+            /* A call may have allowed timers to be hours late, and no signal ends the waits of a scene. */
+            prctl(PR_SET_TIMERSLACK, 0);
             play_scene();
-        else
+        } else
             play_call();
     }
     note("ends");
