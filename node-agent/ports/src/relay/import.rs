@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::OwnedFd;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -91,18 +92,25 @@ async fn listener(kind: Kind, line: Line, ticket: Ticket) -> io::Result<OwnedFd>
     let [] = ticket.worker.ask(Errand::Listen, &[&listener]).await?;
     ioctl_fionbio(&listener, false)?;
     ticket.run(async move |ticket| {
-        tokio::select! {
-            () = async { while unix::probe(&unix::path_of(&file)).is_some() { sleep(PROBE_EVERY).await } } => {}
-            () = connect_all(line, kind, &file, ticket) => {}
-        }
+        connect_all(line, kind, &file, ticket).await;
         Ok(())
     });
     Ok(listener)
 }
 
 async fn connect_all(mut line: Line, kind: Kind, file: &OwnedFd, parent: &Ticket) {
+    let mut closed = pin!(async {
+        while unix::probe(&unix::path_of(file)).is_some() {
+            sleep(PROBE_EVERY).await
+        }
+    });
     loop {
-        let accepted = match line.hear().await {
+        // Not while one is being joined: the program may have accepted it, and closed the listener then.
+        let heard = tokio::select! {
+                    heard = line.hear() => heard,
+                    () = &mut closed => return,
+        };
+        let accepted = match heard {
             Heard::Message(_, mut rights) => rights.pop(),
             Heard::Word(_) => continue,
             Heard::End(_) => None,
