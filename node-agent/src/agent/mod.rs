@@ -48,6 +48,7 @@ mod log;
 mod moves;
 mod node;
 mod nursery;
+mod overview;
 mod peers;
 mod ports;
 mod programs;

@@ -2,17 +2,12 @@
 //!
 //! The doc comments of verbs and flags are the help text.
 
-use std::ffi::OsString;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use ipc_home::confinement::Profile;
-use machine::config::{self, Dirs, Ports};
-use migration::cpu::Level;
+use machine::config::{self, Dirs};
 use ports::relay::RELAY_VERB;
-use ports::users::Trust;
 use ports::worker::WORKER_VERB;
 
 use super::jobs::args::{AttachArgs, JobsArgs, KillArgs, LogsArgs, SomeJobs, SubmitArgs, WaitArgs};
@@ -25,10 +20,14 @@ use crate::trial::TRIAL_VERB;
 use jobs::parent::{PARENT_VERB, PROGRAM_VERB};
 
 mod cluster;
+mod nodes;
+mod programs;
 
 pub use cluster::{
     CaVerb, InitArgs, JoinArgs, LeaveArgs, NodeVerb, RaftVerb, RotateArgs, TokenRole, TokenVerb,
 };
+pub use nodes::{AgentArgs, DevArgs};
+pub use programs::{MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
 
 /// Moves running programs between machines; whoever talks to them notices nothing.
 #[derive(Debug, Parser)]
@@ -233,164 +232,12 @@ pub enum Verb {
     },
 }
 
-/// `homing agent`.
-#[derive(Clone, Debug, Args)]
-pub struct AgentArgs {
-    /// Where the agent listens and where others reach it (UDP) from now on [default: as `init` or `join` had it]
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
-    pub listen: Option<SocketAddr>,
-    /// Where others reach it from now on if that is elsewhere, as behind a router that forwards its ports
-    #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
-    pub announce: Option<SocketAddr>,
-    /// UDP ports of this node's wardens and of its relay
-    #[arg(long, value_name = "A-B", default_value = config::WARDEN_PORTS)]
-    pub ports: Ports,
-    /// Let processes of uid 0 move from and to this node
-    #[arg(long)]
-    pub allow_root: bool,
-    /// Whom other nodes, or the one before the colon, may speak for at this node's ports: a user, FIRST-LAST, or `people`,
-    /// who are all but root and system users
-    #[arg(long, value_name = "[NODE:]USERS", value_delimiter = ',', default_value = "people")]
-    pub port_users: Vec<Trust>,
-    /// For how many seconds a process of this node that is away lives on without a link to it; for 0.8 of them it
-    /// computes, and nothing that it does then is seen
-    #[arg(long, value_name = "SECONDS", default_value_t = config::LEASE_S, value_parser = clap::value_parser!(u32).range(1..=86_400))]
-    pub lease: u32,
-    /// Processor features that guests shall not count on here, as in /proc/cpuinfo, such as avx2,avx512f
-    #[arg(long, value_name = "FLAGS", value_delimiter = ',')]
-    pub without_cpu: Vec<String>,
-    /// Memory that guests may have here in all, such as 512M or 2G [default: what is free]
-    #[arg(long, value_name = "SIZE")]
-    pub guest_memory: Option<Memory>,
-    /// Let no process come or leave by load: what is here stays until somebody moves it
-    #[arg(long)]
-    pub no_balance: bool,
-    /// Processors that programs may use here, such as 4 or 0.5 [default: what the node's control group has]
-    #[arg(long, value_name = "N", value_parser = values::amount)]
-    pub cpus: Option<f64>,
-    /// This machine has several nodes: its load tells nothing about this one
-    #[arg(long, hide = true)]
-    pub part: bool,
-    /// Speed of one processor, where 1 is one of a server of 2023 [default: measured at the start]
-    #[arg(long, value_name = "S", value_parser = values::amount)]
-    pub speed: Option<f64>,
-    /// A user of this machine, by name or number, who has it back as soon as he types at it or his programs compute; can
-    /// be given several times
-    #[arg(long, value_name = "USER", value_parser = values::user)]
-    pub owner: Vec<u32>,
-    /// Speak as a build would whose newest protocol version is this one, to try out an upgrade
-    #[arg(long, hide = true, value_name = "N")]
-    pub speak_version: Option<u16>,
-}
-
-/// `homing dev`.
-#[derive(Clone, Debug, Args)]
-pub struct DevArgs {
-    /// How many: n1 is this machine itself, the others are namespaces
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=32))]
-    pub nodes: u8,
-    /// Let a program go round the nodes while it works
-    #[arg(long)]
-    pub demo: bool,
-    /// Let programs move by load: each node has its part of this machine's processors
-    #[arg(long, conflicts_with = "demo")]
-    pub balance: bool,
-    /// Show the dashboard; --demo does on a terminal
-    #[arg(long)]
-    pub tui: bool,
-    /// End by itself after this time, such as 30s or 2m
-    #[arg(long = "for", value_name = "TIME", value_parser = values::duration)]
-    pub limit: Option<Duration>,
-}
-
-/// `homing run`.
-#[derive(Debug, Args)]
-pub struct RunArgs {
-    /// What it may do on this machine while it is away, whoever is root there: `compute` works with what it has open;
-    /// `files` also uses the files below the directory where it is started, and reads /usr, /etc and /opt. No new
-    /// connections, no signals to others, no other programs; and it does not come back
-    #[arg(long, value_name = "PROFILE")]
-    pub confine: Option<Profile>,
-    /// Let it use no processor features beyond this level, x86-64-v2 or x86-64-v3, so that it can move to older
-    /// machines. That holds for the C library and what follows it; a static program is not held, and one that asks
-    /// the processor itself (OpenSSL, numpy, Go, Java) needs its own switch or may end there by SIGILL
-    #[arg(long, value_name = "LEVEL", value_parser = values::level)]
-    pub cpu_baseline: Option<Level>,
-    /// The program and its arguments
-    #[arg(required = true, trailing_var_arg = true, value_name = "CMD")]
-    pub command: Vec<OsString>,
-}
-
 /// A verb that only reads.
 #[derive(Debug, Args)]
 pub struct ReadArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
-}
-
-/// `homing ps`.
-#[derive(Debug, Args)]
-pub struct PsArgs {
-    /// Print JSON
-    #[arg(long)]
-    pub json: bool,
-    /// Also list what was never started or moved by homing
-    #[arg(long)]
-    pub all: bool,
-    /// Print again every second
-    #[arg(short, long)]
-    pub watch: bool,
-}
-
-/// `homing move`.
-#[derive(Debug, Args)]
-pub struct MoveArgs {
-    /// The process, by its PID at home; with -j a job, by its number or name
-    #[arg(value_name = "PID|JOB")]
-    pub what: String,
-    /// The node's name, or `home`
-    #[arg(value_name = "NODE|home", value_parser = values::node)]
-    pub to: String,
-    /// Only tell what would be done
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Do not wait until the move is done
-    #[arg(long, conflicts_with = "dry_run")]
-    pub no_wait: bool,
-    /// Move what runs of a submitted job
-    #[arg(short, long)]
-    pub job: bool,
-}
-
-/// `homing testload`.
-#[derive(Clone, Debug, Args)]
-pub struct TestloadArgs {
-    /// Compute as much as takes so much processor time on this machine, such as 30s, and end
-    #[arg(long, value_name = "TIME", value_parser = values::duration)]
-    pub cpu: Option<Duration>,
-    /// End after this time in any case
-    #[arg(long = "for", value_name = "TIME", value_parser = values::duration)]
-    pub limit: Option<Duration>,
-    /// Hold so much memory, and look at it again and again
-    #[arg(long, value_name = "SIZE", value_parser = values::size, default_value = "0")]
-    pub mem: u64,
-    /// Change so much of it each second
-    #[arg(long, value_name = "SIZE", value_parser = values::size, default_value = "0", requires = "mem")]
-    pub dirty: u64,
-    /// Read so much from a file each second
-    #[arg(long, value_name = "SIZE", value_parser = values::size, default_value = "0")]
-    pub read: u64,
-    /// Write so much to a file each second
-    #[arg(long, value_name = "SIZE", value_parser = values::size, default_value = "0")]
-    pub write: u64,
-}
-
-/// `homing pin` and `unpin`.
-#[derive(Debug, Args)]
-pub struct PinArgs {
-    /// The process, by its PID at home
-    pub pid: u32,
 }
 
 /// `homing drain`.
@@ -402,19 +249,6 @@ pub struct DrainArgs {
     /// Do not wait until it is empty
     #[arg(long)]
     pub no_wait: bool,
-}
-
-/// `homing why`.
-#[derive(Debug, Args)]
-pub struct WhyArgs {
-    /// The process, by its PID at home
-    pub pid: u32,
-    /// Only this node
-    #[arg(value_parser = values::node)]
-    pub node: Option<String>,
-    /// Print JSON
-    #[arg(long)]
-    pub json: bool,
 }
 
 /// `homing events`.

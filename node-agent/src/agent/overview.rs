@@ -1,0 +1,101 @@
+//! The view of the cluster that one caller gets.
+
+use std::collections::BTreeMap;
+
+use machine::proc::{self, unix_ms};
+use tui::model::{NodeState, Process, ProcessState, View};
+
+use super::Agent;
+use super::access::Caller;
+use super::rights::Action;
+use crate::view::{self, Known, PROCESSES_MAX};
+
+impl Agent {
+    pub(super) fn view(&mut self, caller: Caller, all: bool) -> View {
+        let closed = self.balance(|balancer, context| balancer.closed(context));
+        let report = self.reporter.look_again(&mut self.programs, &self.moves, closed);
+        let own = Known {
+            id: self.node.me.id,
+            name: &self.node.me.name,
+            state: NodeState::Ok,
+            rtt_ms: None,
+            last_seen_unix_ms: Some(unix_ms()),
+            load_history: self.reporter.load_history.clone(),
+            report: Some(&report),
+        };
+        let others = self.peers.members.iter().map(|member| {
+            let peer = self.peers.get(member.id);
+            Known {
+                id: member.id,
+                name: &member.name,
+                state: self.peers.state_of(member.id),
+                rtt_ms: peer.and_then(|peer| peer.rtt_ms()),
+                last_seen_unix_ms: peer.and_then(|peer| peer.heard_at_unix_ms),
+                load_history: peer.map(|peer| peer.load_history.clone()).unwrap_or_default(),
+                report: peer.and_then(|peer| peer.report.as_ref()),
+            }
+        });
+        let nodes: Vec<Known<'_>> = std::iter::once(own).chain(others).collect();
+        let mut view = view::build(&self.node.cluster, unix_ms(), &nodes, self.log.latest(EVENTS_SHOWN_MAX));
+        let is_listed = |process: &Process| {
+            let owner = self
+                .programs
+                .care
+                .get(process.pid)
+                .filter(|_| process.home == self.node.me.name)
+                .map(|cared| cared.uid);
+            owner.is_none_or(|owner| caller.may(Action::List, owner))
+        };
+        view.processes.retain(is_listed);
+        for process in view.processes.iter_mut().filter(|process| process.home == self.node.me.name) {
+            if let Some(cared) =
+                self.programs.care.get(process.pid).filter(|cared| caller.may(Action::ReadCommand, cared.uid))
+            {
+                process.command = view::shorten(&cared.command_line);
+            }
+        }
+        self.programs.add_confined(&mut view);
+        if all {
+            self.add_uncared(&mut view, caller);
+        }
+        view::fitted(view)
+    }
+
+    /// Adds the processes of this node that could be moved but never were.
+    fn add_uncared(&self, view: &mut View, caller: Caller) {
+        let own = proc::network_namespace(0).ok();
+        let mut allowed = BTreeMap::new();
+        let room = PROCESSES_MAX.saturating_sub(view.processes.len());
+        let others = proc::processes().into_iter().filter(|process| {
+            let cared = self.programs.care.get(process.pid).is_some()
+                || self.programs.families.of_home_pid(process.pid).is_some();
+            let body = self.programs.families.of_body(process.pid).is_some();
+            !(process.kernel || process.zombie || cared || body)
+                && *allowed.entry(process.uids[0]).or_insert_with(|| caller.may_touch(process.uids[0]))
+                && proc::network_namespace(process.pid).ok() == own
+        });
+        view.processes.extend(others.take(room).map(|process| Process {
+            pid: process.pid,
+            command: match caller.may(Action::ReadCommand, process.uids[0]) {
+                true => view::shorten(&proc::command_line(&process)),
+                false => process.comm.clone(),
+            },
+            user: proc::user_name(process.uids[0]),
+            home: self.node.me.name.clone(),
+            at: self.node.me.name.clone(),
+            state: ProcessState::Home,
+            cpu_percent: None,
+            threads: process.threads,
+            rss_bytes: Some(process.rss_bytes),
+            calls_per_s: 0.0,
+            call_bytes_per_s: 0.0,
+            effects: 0,
+            epoch: 0,
+            last_pause_us: None,
+            moves: 0,
+        }));
+    }
+}
+
+/// Events that one view carries.
+const EVENTS_SHOWN_MAX: usize = 100;
