@@ -30,7 +30,7 @@ fn the_limits_are_those_of_the_code() {
         format!("| what is remembered of all jobs | {} MiB, the last sixth for", BYTES_MAX >> 20),
         format!("| tasks of an array | {ARRAY_TASKS_MAX} |"),
         format!("| description of a job | {} KiB |", SPEC_BYTES_MAX >> 10),
-        format!("| UDP ports: agent, wardens | {AGENT_PORT}, {WARDEN_PORTS} |"),
+        format!("| UDP ports: agent, wardens and relay | {AGENT_PORT}, {WARDEN_PORTS} |"),
     ] {
         assert!(
             LIMITS.iter().any(|page| page.contains(&row)),

@@ -5,11 +5,13 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::rc::Rc;
+use std::time::Duration;
 
 use machine::proc;
 use machine::sockets::{self, Open};
 use rustix::net::SocketAddrUnix;
 use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 
 use super::Relay;
 use super::junction::{Junction, Role};
@@ -30,11 +32,9 @@ pub(super) async fn answer(relay: Rc<Relay>, opening: Opening, mut stream: Strea
             let (line, port) = (Line::new(stream), format!("{}/{name}", relay.settings.node_name));
             let joined = async {
                 let ticket = relay.admit(relay.tickets.traffic(port.clone()), line.node(), &client.user)?;
-                if !relay.nodes.own_names(relay.settings.node_id).contains(&name) {
-                    return Err(io::Error::from_raw_os_error(libc::ENOENT));
-                }
                 let [file] =
                     ticket.worker.ask(Errand::Locate(relay.settings.root.join(&port).into()), &[]).await?;
+                await_listing(&relay, &name).await?;
                 let socket = unix::socket(kind)?;
                 if has_address {
                     // The kernel chooses one, to which the server can reply.
@@ -58,6 +58,16 @@ pub(super) async fn answer(relay: Rc<Relay>, opening: Opening, mut stream: Strea
         }
         Opening::Right { .. } => {}
     }
+}
+
+/// Not every socket that a link leads to is a port. The other node may have heard of a new one before this relay has.
+async fn await_listing(relay: &Relay, name: &Name) -> io::Result<()> {
+    let listed = async {
+        while !relay.nodes.lists(relay.settings.node_id, name) {
+            sleep(LOOK_AGAIN).await
+        }
+    };
+    timeout(LISTED_WITHIN, listed).await.map_err(|_| io::Error::other("it is no port"))
 }
 
 /// Connects `socket` to the server at `file`, as the client would.
@@ -134,3 +144,6 @@ fn holders(node: &str) -> HashMap<u64, Party> {
     }
     holders
 }
+
+const LISTED_WITHIN: Duration = Duration::from_secs(2);
+const LOOK_AGAIN: Duration = Duration::from_millis(10);

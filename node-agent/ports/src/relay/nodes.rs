@@ -53,6 +53,13 @@ impl Node {
 }
 
 impl Nodes {
+    pub(super) fn lists(&self, node: NodeId, name: &Name) -> bool {
+        self.known
+            .borrow()
+            .get(&node)
+            .is_some_and(|node| node.listing.ports.iter().any(|port| port.name == *name))
+    }
+
     pub(super) fn own_names(&self, me: NodeId) -> Vec<Name> {
         self.known
             .borrow()

@@ -111,11 +111,11 @@ fn each(common: &Common, port: &str) -> Vec<String> {
     if names.is_empty() { vec![port.to_owned()] } else { names }
 }
 
-/// A port that was made a moment ago may not be known on this node yet.
+/// That a port was made, is served again or has another mode may not be known on this node yet.
 fn reach(common: &Common, name: &str) -> Result<Port, Failure> {
     let path = root(common).join(name);
-    await_file(&path, common.timeout.unwrap_or(SPREADS_WITHIN).min(SPREADS_WITHIN));
-    Port::to(path).map_err(|error| failure(format!("cannot reach {name}"), &error))
+    let patience = common.timeout.unwrap_or(SPREADS_WITHIN).min(SPREADS_WITHIN);
+    retry(patience, || Port::to(&path)).map_err(|error| failure(format!("cannot reach {name}"), &error))
 }
 
 /// Nodes tell of themselves through their relays, which run while the cluster has a port: so it gets one for a moment.
@@ -124,17 +124,19 @@ fn wake(common: &Common, name: String) -> Result<String, Failure> {
     if !path.exists() {
         let own = root(common).join(own_directory(common)?).join(format!("asking-{}", std::process::id()));
         let woken = Listener::at(&own)
-            .map(|_listener| await_file(&path, RELAYS_START_WITHIN))
-            .and_then(|()| fs::remove_file(own));
+            .and_then(|_listener| retry(RELAYS_START_WITHIN, || path.metadata()).and(fs::remove_file(&own)));
         woken.map_err(|error| failure(format!("cannot reach {name}"), &error))?;
     }
     Ok(name)
 }
 
-fn await_file(path: &Path, patience: Duration) {
+fn retry<T>(patience: Duration, attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let began = Instant::now();
-    while !path.exists() && began.elapsed() < patience {
-        thread::sleep(LOOK_EVERY);
+    loop {
+        match attempt() {
+            Err(_) if began.elapsed() < patience => thread::sleep(LOOK_EVERY),
+            last => return last,
+        }
     }
 }
 
@@ -169,5 +171,5 @@ fn unreadable(error: io::Error) -> Failure {
 }
 
 const SPREADS_WITHIN: Duration = Duration::from_secs(2);
-const RELAYS_START_WITHIN: Duration = Duration::from_secs(5);
+const RELAYS_START_WITHIN: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
