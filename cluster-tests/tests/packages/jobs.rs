@@ -256,7 +256,8 @@ done"#,
 ];
 
 /// Before a move, and after one.
-const MAPPED_FILE: &[&str] = &["writable memory shared with a file", "mmap of a shared writable file"];
+pub(crate) const MAPPED_FILE: &[&str] =
+    &["writable memory shared with a file", "mmap of a shared writable file"];
 
 const SQLITE: &str = include_str!("sqlite.sh");
 

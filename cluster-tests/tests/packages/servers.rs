@@ -53,6 +53,7 @@ kill %1; wait"#,
     Job {
         prepare: "mariadb-install-db --datadir=/tmp/job/data --auth-root-authentication-method=normal",
         part: Some("mariadbd"),
+        stays: super::jobs::MAPPED_FILE,
         ..Job::new(
             "mariadb",
             &["mariadbd", "mariadb"],
