@@ -58,9 +58,7 @@ impl Agent {
 
     /// Those of the whole cluster, but for nodes that do not answer.
     pub(super) fn connections(&self) -> impl Future<Output = Vec<Connection>> + use<> {
-        let knows_question =
-            |id| self.peers.get(id).is_some_and(|peer| peer.facts.get(TELLS_ENDS) == Some(true));
-        let others = self.peers.connections().filter(|(id, _)| knows_question(*id));
+        let others = self.peers.connections().filter(|(id, _)| self.peers.affirms(*id, TELLS_ENDS));
         let others: Vec<_> = others.map(|(id, line)| (self.peers.name_of(id), line.clone())).collect();
         let (me, own) = (self.node.me.name.clone(), self.held_ends());
         async move {

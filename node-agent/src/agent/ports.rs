@@ -75,7 +75,7 @@ impl Agent {
         ports.registrar.know(others.chain([own]).collect());
         for (id, connection) in peers.connections() {
             if let Some(serial) = peers.serial(id).filter(|serial| ports.told.get(&id) != Some(serial))
-                && peers.get(id).is_some_and(|peer| peer.facts.get(HAS_PORTS) == Some(true))
+                && peers.affirms(id, HAS_PORTS)
             {
                 ports.told.insert(id, serial);
                 tokio::spawn(keep_telling(connection.clone(), ports.listing.clone()));

@@ -75,8 +75,10 @@ pub(super) fn show(
 fn feed(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<Event>) {
     let feeding = block_on(async {
         let mut stop = pin!(async {
-            tokio::select! { () = stop => {}
-            () = feed_conversations(common, events) => {} }
+            tokio::select! {
+                () = stop => {}
+                () = feed_conversations(common, events) => {}
+            }
         });
         let mut seconds = interval(PERIOD);
         let mut client = None;

@@ -13,7 +13,7 @@ pub struct Conversation {
     pub to: Talker,
     /// `pipe`, `unix`, `tcp`, the name of a port, or `calls` from a body to its deputy.
     pub by: String,
-    /// How many.
+    /// The number of pipes or connections that are summed up here.
     pub connections: u32,
     /// Whether the bytes go between nodes: also those of two programs at one guest go through their homes.
     pub crosses_nodes: bool,

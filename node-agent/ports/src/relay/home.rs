@@ -79,10 +79,7 @@ pub(super) async fn join(
     mut ticket: Ticket,
 ) -> io::Result<()> {
     // Before the server can ask; and the node is the one that has proved it.
-    ticket.name_client(
-        rustix::fs::fstat(&socket)?.st_ino,
-        Party { node: line.node().into(), user: client.user.here(), ..client },
-    );
+    ticket.name_client(rustix::fs::fstat(&socket)?.st_ino, Party { node: line.node().into(), ..client });
     ticket.worker.connect(&socket, file).await?;
     Junction::start(Rc::new(End::new(socket, Shape::Socket(kind))?), line, ticket, Role::SERVER);
     Ok(())

@@ -113,7 +113,9 @@ impl Ticket {
         self.relay.ticket(Rc::clone(&self.port), self.uid, &self.bearer, self.bearer.clone())
     }
 
+    /// He is named with the groups that he was admitted with.
     pub(super) fn name_client(&mut self, inode: u64, client: Party) {
+        let client = Party { user: self.bearer.clone(), ..client };
         self.relay.tickets.clients.borrow_mut().insert(inode, (client, Rc::clone(&self.bytes)));
         self.inode = Some(inode);
     }

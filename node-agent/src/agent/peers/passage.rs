@@ -71,7 +71,7 @@ impl Peers {
 
     /// Whether a node knows the question by which a way is tried.
     pub(in crate::agent) fn echoes(&self, id: NodeId) -> bool {
-        self.get(id).is_some_and(|peer| peer.facts.get(ECHOES) == Some(true))
+        self.affirms(id, ECHOES)
     }
 
     /// Opens a port for another agent.
