@@ -63,20 +63,34 @@ pub fn not_dumpable() -> Result<(), Errno> {
     control(libc::PR_SET_DUMPABLE, 0)
 }
 
-/// Becomes this user and group, without other groups. What capabilities remain is as capabilities(7) says.
+/// Becomes this user with these groups. What capabilities remain is as capabilities(7) says.
 ///
 /// # Errors
-/// The kernel's.
-pub fn become_user(id: u32) -> Result<(), Errno> {
-    // SAFETY: an empty list of groups needs no memory.
-    check(i64::from(unsafe { libc::setgroups(0, std::ptr::null()) }))?;
+/// The kernel's; EINVAL for the id -1, by which it would leave the present one.
+pub fn become_user(uid: u32, gid: u32, groups: &[u32]) -> Result<(), Errno> {
+    if uid == u32::MAX || gid == u32::MAX {
+        return Err(Errno(libc::EINVAL));
+    }
+    // SAFETY: the kernel reads as many ids as the slice has.
+    check(i64::from(unsafe { libc::setgroups(groups.len(), groups.as_ptr()) }))?;
     // SAFETY: no memory is passed.
-    check(i64::from(unsafe { libc::setresgid(id, id, id) }))?;
+    check(i64::from(unsafe { libc::setresgid(gid, gid, gid) }))?;
     // SAFETY: no memory is passed.
-    check(i64::from(unsafe { libc::setresuid(id, id, id) })).map(drop)
+    check(i64::from(unsafe { libc::setresuid(uid, uid, uid) })).map(drop)
 }
 
 fn control(option: libc::c_int, value: libc::c_ulong) -> Result<(), Errno> {
     // SAFETY: both options take an integer and no pointer; the others must be zero.
     check(i64::from(unsafe { libc::prctl(option, value, 0, 0, 0) })).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nobody_stays_root_by_the_id_that_means_no_change() {
+        assert_eq!(become_user(u32::MAX, 0, &[]), Err(Errno(libc::EINVAL)));
+        assert_eq!(become_user(0, u32::MAX, &[]), Err(Errno(libc::EINVAL)));
+    }
 }

@@ -16,7 +16,6 @@ use cluster::queue::End;
 use machine::exit::{ExitCode, Failure};
 use migration::sys::fds;
 use rustix::fs::Mode;
-use rustix::process::{Gid, Uid};
 use transport::wire;
 
 use crate::launch::{Launch, not_started};
@@ -124,12 +123,7 @@ fn wait_for_go(parent: &OwnedFd) -> io::Result<(OwnedFd, OwnedFd)> {
 }
 
 fn become_owner(launch: &Launch) -> io::Result<()> {
-    let groups: Vec<Gid> = launch.owner.groups.iter().map(|gid| Gid::from_raw(*gid)).collect();
-    let (uid, gid) = (Uid::from_raw(launch.owner.uid), Gid::from_raw(launch.owner.gid));
-    // This process has one thread.
-    rustix::thread::set_thread_groups(&groups)?;
-    rustix::thread::set_thread_res_gid(gid, gid, gid)?;
-    Ok(rustix::thread::set_thread_res_uid(uid, uid, uid)?)
+    Ok(migration::sys::confine::become_user(launch.owner.uid, launch.owner.gid, &launch.owner.groups)?)
 }
 
 fn become_it(launch: &Launch) -> Failure {

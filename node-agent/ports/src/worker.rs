@@ -52,10 +52,6 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub(crate) fn start(user: &User) -> io::Result<Worker> {
-        // To the kernel that number means "as before", which is root.
-        if [user.uid, user.gid].iter().chain(&user.groups).any(|id| *id == u32::MAX) {
-            return Err(io::ErrorKind::InvalidInput.into());
-        }
         let (socket, theirs) = unix::pair(Kind::Seqpacket)?;
         say(&socket, user, &[])?;
         // The file of the program may have been replaced by that of another version.
@@ -119,12 +115,7 @@ impl Worker {
 pub fn main() -> io::Result<()> {
     let relay = io::stdin();
     let (user, _) = hear::<User>(&relay)?;
-    let groups: Vec<Gid> = user.groups.into_iter().map(Gid::from_raw).collect();
-    let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
-    // This process has one thread.
-    rustix::thread::set_thread_groups(&groups)?;
-    rustix::thread::set_thread_res_gid(gid, gid, gid)?;
-    rustix::thread::set_thread_res_uid(uid, uid, uid)?;
+    confine::become_user(user.uid, user.gid, &user.groups)?;
     confine::not_dumpable()?;
     rustix::thread::set_name(c"homing-port")?;
     loop {

@@ -102,7 +102,7 @@ fn lend(
     write_offsets(offsets).map_err(step("setting the family's clocks"))?;
     namespaces::sethostname("homing-family")?;
     // Not before: files under /proc belong to root.
-    confine::become_user(user).map_err(step("becoming the family's user"))?;
+    confine::become_user(user, user, &[]).map_err(step("becoming the family's user"))?;
     let (ours, theirs) = pair()?;
     let init = namespaces::fork_child(|| {
         let sealed = keep_only([theirs.as_fd(), of_init]).and_then(|()| seal());
