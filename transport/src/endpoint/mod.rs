@@ -19,12 +19,12 @@ mod error;
 mod join_limit;
 mod listener;
 mod low_delay;
+mod paths;
 mod roaming;
 mod socket;
 mod tasks;
 mod tls;
 mod warden;
-mod ways;
 
 pub use agent::{AgentEndpoint, Joins};
 pub use config::{Options, Profile, Pulse};

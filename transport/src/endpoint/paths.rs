@@ -13,12 +13,12 @@ use std::time::Instant;
 
 use crate::addr::KeyHash;
 
-/// The ways to the peers of one endpoint, as far as they differ from what QUIC knows.
+/// The paths to the peers of one endpoint, as far as they differ from what QUIC knows.
 #[derive(Debug, Default)]
-pub(super) struct Ways(Vec<Way>);
+pub(super) struct Paths(Vec<Path>);
 
 #[derive(Debug)]
-struct Way {
+struct Path {
     peer: KeyHash,
     /// By which QUIC knows the peer.
     known: SocketAddr,
@@ -33,19 +33,19 @@ struct Way {
     is_followed: bool,
 }
 
-impl Ways {
+impl Paths {
     /// From now on this peer, which was dialled, may change its address. An endpoint follows one peer.
     pub(super) fn follow(&mut self, peer: KeyHash, known: SocketAddr, now: Instant) {
-        self.0.retain(|way| way.peer != peer && !way.is_followed);
-        self.0.push(Way { is_followed: true, ..Way::new(peer, known, now) });
+        self.0.retain(|path| path.peer != peer && !path.is_followed);
+        self.0.push(Path { is_followed: true, ..Path::new(peer, known, now) });
     }
 
     /// Somebody says that this peer is there.
     pub(super) fn try_also(&mut self, peer: KeyHash, known: SocketAddr, at: SocketAddr, now: Instant) {
         // A peer that has dialled has moved before QUIC's own eyes.
-        self.0.retain(|way| way.peer != peer || way.known == known);
-        let place = self.0.iter().position(|way| way.peer == peer).unwrap_or_else(|| {
-            self.0.push(Way::new(peer, known, now));
+        self.0.retain(|path| path.peer != peer || path.known == known);
+        let place = self.0.iter().position(|path| path.peer == peer).unwrap_or_else(|| {
+            self.0.push(Path::new(peer, known, now));
             self.0.len() - 1
         });
         self.0[place].add(at, now);
@@ -53,37 +53,37 @@ impl Ways {
 
     /// Something has come for a connection of this endpoint; by which address QUIC knows the sender.
     pub(super) fn came(&mut self, from: SocketAddr, now: Instant) -> SocketAddr {
-        let Some(way) = self.0.iter_mut().find(|way| way.is_followed) else { return from };
-        way.last = from;
-        way.add(from, now);
-        way.known
+        let Some(path) = self.0.iter_mut().find(|path| path.is_followed) else { return from };
+        path.last = from;
+        path.add(from, now);
+        path.known
     }
 
     /// Whether something from there is to be passed on as it is, or comes from where the peer that is followed is.
     pub(super) fn is_usual(&self, from: SocketAddr) -> bool {
-        self.0.iter().all(|way| !way.is_followed || way.last == from && way.known == from)
+        self.0.iter().all(|path| !path.is_followed || path.last == from && path.known == from)
     }
 
     /// Where a datagram goes that QUIC sends to `known`: there, and to these as well.
     pub(super) fn to(&self, known: SocketAddr) -> (SocketAddr, Vec<SocketAddr>) {
-        let way = self.0.iter().find(|way| way.known == known);
-        way.map_or((known, Vec::new()), |way| (way.present, way.others.clone()))
+        let path = self.0.iter().find(|path| path.known == known);
+        path.map_or((known, Vec::new()), |path| (path.present, path.others.clone()))
     }
 
     /// The peer has acknowledged something that was sent at this time.
     pub(super) fn answered(&mut self, peer: KeyHash, sent: Instant) {
-        let Some(way) = self.0.iter_mut().find(|way| way.peer == peer) else { return };
-        if !way.others.is_empty() && sent > way.tried_since {
-            way.present = way.last;
-            way.others.clear();
+        let Some(path) = self.0.iter_mut().find(|path| path.peer == peer) else { return };
+        if !path.others.is_empty() && sent > path.tried_since {
+            path.present = path.last;
+            path.others.clear();
         }
     }
 }
 
-impl Way {
-    fn new(peer: KeyHash, known: SocketAddr, now: Instant) -> Way {
+impl Path {
+    fn new(peer: KeyHash, known: SocketAddr, now: Instant) -> Path {
         let (present, last, others) = (known, known, Vec::new());
-        Way { peer, known, present, others, tried_since: now, last, is_followed: false }
+        Path { peer, known, present, others, tried_since: now, last, is_followed: false }
     }
 
     fn add(&mut self, at: SocketAddr, now: Instant) {
@@ -119,52 +119,52 @@ mod tests {
 
     #[test]
     fn a_peer_is_followed_to_where_it_answers() {
-        let (mut ways, start) = (Ways::default(), Instant::now());
-        ways.follow(PEER, at(1), start);
-        assert!(ways.is_usual(at(1)) && !ways.is_usual(at(2)));
-        assert_eq!(ways.came(at(2), after(start, 10)), at(1), "QUIC knows no other address");
-        assert_eq!(ways.to(at(1)), (at(1), vec![at(2)]), "both are tried at once");
+        let (mut paths, start) = (Paths::default(), Instant::now());
+        paths.follow(PEER, at(1), start);
+        assert!(paths.is_usual(at(1)) && !paths.is_usual(at(2)));
+        assert_eq!(paths.came(at(2), after(start, 10)), at(1), "QUIC knows no other address");
+        assert_eq!(paths.to(at(1)), (at(1), vec![at(2)]), "both are tried at once");
         // It was on its way before.
-        ways.answered(PEER, after(start, 5));
-        assert_eq!(ways.to(at(1)).1, [at(2)]);
-        ways.answered(PEER, after(start, 20));
-        assert_eq!(ways.to(at(1)), (at(2), vec![]));
+        paths.answered(PEER, after(start, 5));
+        assert_eq!(paths.to(at(1)).1, [at(2)]);
+        paths.answered(PEER, after(start, 20));
+        assert_eq!(paths.to(at(1)), (at(2), vec![]));
         // And back.
-        assert!(!ways.is_usual(at(1)));
-        assert_eq!(ways.came(at(1), after(start, 30)), at(1));
-        ways.answered(PEER, after(start, 40));
-        assert_eq!(ways.to(at(1)), (at(1), vec![]));
-        assert!(ways.is_usual(at(1)));
+        assert!(!paths.is_usual(at(1)));
+        assert_eq!(paths.came(at(1), after(start, 30)), at(1));
+        paths.answered(PEER, after(start, 40));
+        assert_eq!(paths.to(at(1)), (at(1), vec![]));
+        assert!(paths.is_usual(at(1)));
     }
 
     #[test]
     fn an_address_that_nobody_answers_from_changes_nothing() {
-        let (mut ways, start) = (Ways::default(), Instant::now());
-        ways.try_also(PEER, at(1), at(2), start);
-        assert_eq!(ways.to(at(1)), (at(1), vec![at(2)]));
-        assert_eq!(ways.to(at(3)), (at(3), vec![]), "others are where they were");
-        ways.answered(PEER, after(start, 10));
-        assert_eq!(ways.to(at(1)), (at(1), vec![]));
+        let (mut paths, start) = (Paths::default(), Instant::now());
+        paths.try_also(PEER, at(1), at(2), start);
+        assert_eq!(paths.to(at(1)), (at(1), vec![at(2)]));
+        assert_eq!(paths.to(at(3)), (at(3), vec![]), "others are where they were");
+        paths.answered(PEER, after(start, 10));
+        assert_eq!(paths.to(at(1)), (at(1), vec![]));
         // What comes from unknown addresses is QUIC's business where nobody is followed.
-        assert!(ways.is_usual(at(2)));
-        assert_eq!(ways.came(at(2), start), at(2));
+        assert!(paths.is_usual(at(2)));
+        assert_eq!(paths.came(at(2), start), at(2));
     }
 
     #[test]
     fn a_peer_that_has_moved_by_itself_is_looked_for_from_there() {
-        let (mut ways, start) = (Ways::default(), Instant::now());
-        ways.try_also(PEER, at(1), at(2), start);
-        ways.try_also(PEER, at(2), at(3), start);
-        assert_eq!((ways.to(at(1)).1, ways.to(at(2)).1), (vec![], vec![at(3)]));
+        let (mut paths, start) = (Paths::default(), Instant::now());
+        paths.try_also(PEER, at(1), at(2), start);
+        paths.try_also(PEER, at(2), at(3), start);
+        assert_eq!((paths.to(at(1)).1, paths.to(at(2)).1), (vec![], vec![at(3)]));
     }
 
     #[test]
     fn only_the_newest_addresses_are_tried() {
-        let (mut ways, start) = (Ways::default(), Instant::now());
-        ways.follow(PEER, at(1), start);
+        let (mut paths, start) = (Paths::default(), Instant::now());
+        paths.follow(PEER, at(1), start);
         for host in 2..100 {
-            ways.came(at(host), start);
+            paths.came(at(host), start);
         }
-        assert_eq!(ways.to(at(1)), (at(1), vec![at(97), at(98), at(99)]));
+        assert_eq!(paths.to(at(1)), (at(1), vec![at(97), at(98), at(99)]));
     }
 }

@@ -16,13 +16,13 @@ use quinn_proto::HashedConnectionIdGenerator;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::datagrams::Datagrams;
+use super::paths::Paths;
 use super::socket;
-use super::ways::Ways;
 
 /// What successive sockets of one endpoint share.
 #[derive(Clone)]
 pub(super) struct Compass {
-    ways: Arc<Mutex<Ways>>,
+    paths: Arc<Mutex<Paths>>,
     /// By which this endpoint knows the connection IDs that it has given away.
     secret: u64,
 }
@@ -30,11 +30,11 @@ pub(super) struct Compass {
 impl Compass {
     pub(super) fn new() -> Compass {
         // Keyed by chance.
-        Compass { ways: Arc::default(), secret: RandomState::new().build_hasher().finish() }
+        Compass { paths: Arc::default(), secret: RandomState::new().build_hasher().finish() }
     }
 
-    pub(super) fn ways(&self) -> MutexGuard<'_, Ways> {
-        self.ways.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn paths(&self) -> MutexGuard<'_, Paths> {
+        self.paths.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes the connection IDs of the endpoint.
@@ -54,7 +54,7 @@ impl Compass {
 
 impl fmt::Debug for Compass {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Compass").field("ways", &*self.ways()).finish_non_exhaustive()
+        f.debug_struct("Compass").field("paths", &*self.paths()).finish_non_exhaustive()
     }
 }
 
@@ -140,7 +140,7 @@ impl AsyncUdpSocket for Roaming {
             let destination = self.written(destination);
             self.datagrams.try_send(&Transmit { destination, ecn, contents, segment_size, src_ip })
         };
-        let (present, others) = self.compass.ways().to(canonical(transmit.destination));
+        let (present, others) = self.compass.paths().to(canonical(transmit.destination));
         for other in others {
             // What does not leave now is sent again by QUIC.
             let _ = send(other);
@@ -155,11 +155,11 @@ impl AsyncUdpSocket for Roaming {
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let received = ready!(self.datagrams.poll_recv(cx, buffers, metas))?;
-        let mut ways = self.compass.ways();
+        let mut paths = self.compass.paths();
         for (meta, buffer) in metas.iter_mut().zip(buffers).take(received) {
             let from = canonical(meta.addr);
-            if !ways.is_usual(from) && self.compass.is_for_connection(buffer) {
-                meta.addr = self.written(ways.came(from, Instant::now()));
+            if !paths.is_usual(from) && self.compass.is_for_connection(buffer) {
+                meta.addr = self.written(paths.came(from, Instant::now()));
             }
         }
         Poll::Ready(Ok(received))

@@ -139,7 +139,7 @@ impl WardenEndpoint {
     /// peer.
     pub fn follow(&self, connection: &Connection) {
         if let Peer::Warden(key) = *connection.peer() {
-            self.compass.ways().follow(key, connection.remote_address(), Instant::now());
+            self.compass.paths().follow(key, connection.remote_address(), Instant::now());
         }
     }
 
@@ -151,7 +151,7 @@ impl WardenEndpoint {
             && known.ip() != ip
         {
             let at = SocketAddr::new(ip, known.port());
-            self.compass.ways().try_also(key, known, at, Instant::now());
+            self.compass.paths().try_also(key, known, at, Instant::now());
         }
     }
 
@@ -160,7 +160,7 @@ impl WardenEndpoint {
     pub fn answered(&self, connection: &Connection) -> Option<Instant> {
         let sent = connection.answered()?;
         if let Peer::Warden(key) = *connection.peer() {
-            self.compass.ways().answered(key, sent);
+            self.compass.paths().answered(key, sent);
         }
         Some(sent)
     }

@@ -6,9 +6,9 @@ use policy::balance::{Distance, NodeNumber};
 ///
 /// A busy node answers late, and that is not what it takes to reach it: the shortest answer of the last minutes counts.
 #[derive(Debug, Default)]
-pub(super) struct Ways(Vec<(NodeNumber, f64)>);
+pub(super) struct RoundTrips(Vec<(NodeNumber, f64)>);
 
-impl Ways {
+impl RoundTrips {
     /// Takes in what the last answers took, in seconds; whoever is not among them is forgotten.
     pub(super) fn look(&mut self, measured_s: impl Iterator<Item = (NodeNumber, f64)>) {
         let known =
@@ -59,13 +59,13 @@ mod tests {
 
     #[test]
     fn a_busy_node_is_no_farther_away_and_one_that_has_moved_is() {
-        let (mut ways, node) = (Ways::default(), NodeNumber(7));
-        ways.look([(node, 0.001)].into_iter());
-        ways.look([(node, 3.0)].into_iter());
-        assert!(ways.all()[0].1 < 0.0011);
-        (0..400).for_each(|_| ways.look([(node, 0.03)].into_iter()));
-        assert_eq!(ways.all(), [(node, 0.03)]);
-        ways.look(std::iter::empty());
-        assert!(ways.all().is_empty());
+        let (mut round_trips, node) = (RoundTrips::default(), NodeNumber(7));
+        round_trips.look([(node, 0.001)].into_iter());
+        round_trips.look([(node, 3.0)].into_iter());
+        assert!(round_trips.all()[0].1 < 0.0011);
+        (0..400).for_each(|_| round_trips.look([(node, 0.03)].into_iter()));
+        assert_eq!(round_trips.all(), [(node, 0.03)]);
+        round_trips.look(std::iter::empty());
+        assert!(round_trips.all().is_empty());
     }
 }

@@ -63,7 +63,8 @@ impl Balancer {
         let now = context.now;
         let subjects = self.subjects(context);
         let connections = context.peers.connections();
-        self.ways.look(connections.map(|(id, connection)| (node_number(id), connection.rtt().as_secs_f64())));
+        self.round_trips
+            .look(connections.map(|(id, connection)| (node_number(id), connection.rtt().as_secs_f64())));
         self.meter.look(now, &subjects);
         self.own_load.measure(now, self.meter.demand());
         self.settle(context);

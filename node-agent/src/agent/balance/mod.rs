@@ -24,7 +24,7 @@ use policy::gossip::{self, Gossip, Message};
 use transport::{NodeId, ProcessId};
 
 pub(super) use context::Context;
-use distance::Ways;
+use distance::RoundTrips;
 use entrance::Entrance;
 use history::History;
 use inquiry::Inquiry;
@@ -131,7 +131,7 @@ pub(super) struct Balancer {
     /// It was told that the guests have left.
     told_empty: bool,
     history: History,
-    ways: Ways,
+    round_trips: RoundTrips,
     /// What is to be done, and was not taken yet.
     wanted: Vec<Action>,
 }
@@ -188,7 +188,7 @@ impl Balancer {
             guests_yield: None,
             told_empty: false,
             history: History::load(dirs.profiles()),
-            ways: Ways::default(),
+            round_trips: RoundTrips::default(),
             wanted: Vec::new(),
         }
     }

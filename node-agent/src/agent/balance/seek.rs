@@ -152,7 +152,7 @@ impl Balancer {
     }
 
     pub(super) fn distances(&self, context: &Context<'_>) -> Distances {
-        Distances::new(node_number(context.me.id), self.ways.all())
+        Distances::new(node_number(context.me.id), self.round_trips.all())
     }
 }
 
