@@ -94,6 +94,8 @@ impl Deputy {
         call: Option<Call>,
         event: Event,
     ) -> Shadow {
+        // A call that has just ended needs no other end, and its trap would hit the next one.
+        thread.settling = thread.settling && !self.has_trap_pending(&task, event);
         let place = match &call {
             None => Place::Dozing { has_work: !thread.queue.is_empty() },
             Some(_) => Place::Calling { is_settling: thread.settling },
@@ -114,7 +116,7 @@ impl Deputy {
             event => (Seen::of(event), 0),
         };
         let next = next(place, seen);
-        if seen == Seen::Stop && next != Next::EndCall {
+        if seen == Seen::Stop {
             thread.continued(&mut self.effects, task.tid());
         }
         match (next, call) {
