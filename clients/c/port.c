@@ -93,7 +93,7 @@ int port_send(int port, const struct port_message *message)
     char form = message->is_refusal ? 'e' : is_large ? 'M' : 'm';
     struct iovec parts[] = {{&form, 1}, {message->body, is_large ? 0 : message->length}};
     union control control = {.header = {CMSG_LEN(all), SOL_SOCKET, SCM_RIGHTS}};
-    struct msghdr header = {.msg_iov = parts, .msg_iovlen = 2, .msg_control = &control, .msg_controllen = CMSG_SPACE(all)};
+    struct msghdr header = {.msg_iov = parts, .msg_iovlen = 2, .msg_control = &control, .msg_controllen = all ? CMSG_SPACE(all) : 0};
 
     if (message->right_count + is_large > PORT_RIGHTS_MAX || message->length > BODY_MAX || (is_large && form == 'e'))
         return fail(-1, EMSGSIZE);

@@ -40,7 +40,7 @@ def send(port, body, *rights):
     """Sends one message. Whoever gives a right away closes his own copy."""
     rights = [right if isinstance(right, int) else right.fileno() for right in rights]
     if len(body) < INLINE:
-        socket.send_fds(port, [b"m", body], rights)
+        socket.send_fds(port, [b"m", body], rights) if rights else port.sendmsg([b"m", body])
         return
     with open(os.memfd_create("body", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING), "wb") as memory:
         memory.write(body)
