@@ -9,3 +9,4 @@ pub mod protocol;
 pub mod replies;
 pub mod residence;
 pub mod syscall;
+pub mod ways;

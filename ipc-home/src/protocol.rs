@@ -21,6 +21,7 @@ use transport::Epoch;
 
 use crate::proc_files::counters::Counters;
 use crate::syscall::marshal::Request;
+use crate::ways::protocol::WayId;
 
 /// From a body thread to its shadow thread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +88,11 @@ pub enum FromBody {
     /// The next call may open a list of the mappings of this process; the body's is the frame's tail. For homes whose facts name
     /// supplements.
     Mappings(u32),
+    /// The call of this number is to wait no longer; unlike `Settle`, this repeats no answer. For homes whose facts name ways.
+    Interrupt {
+        /// The thread's number for it.
+        seq: u64,
+    },
 }
 
 impl FromBody {
@@ -106,7 +112,8 @@ impl FromBody {
             | FromBody::ThreadExit(_)
             | FromBody::ProcessExit(_)
             | FromBody::ProcessKilled(_)
-            | FromBody::Settle { .. } => None,
+            | FromBody::Settle { .. }
+            | FromBody::Interrupt { .. } => None,
         }
     }
 }
@@ -150,6 +157,8 @@ pub enum ToBody {
         /// Of the call.
         seq: u64,
     },
+    /// This way is being folded for something that the next message may tell of. Home's order comes on another stream, maybe later.
+    Fold(WayId),
 }
 
 impl ToBody {

@@ -133,6 +133,8 @@ pub enum Request {
     Passages,
     /// Which programs have the two ends of a pipe or a connection; answered by `Connections`.
     Connections,
+    /// Which of those ends have direct ways; answered by `LentEnds`.
+    LentEnds,
 }
 
 /// Which process goes where.
@@ -244,4 +246,6 @@ pub enum Response {
     Passages(Passages),
     /// To `Connections`.
     Connections(Vec<Connection>),
+    /// To `LentEnds`: their inodes at each home.
+    LentEnds(Vec<(String, Vec<u64>)>),
 }

@@ -35,6 +35,7 @@ impl Home {
                 Seat::Guest(Incarnation(incarnation))
             }
             ToWarden::Status
+            | ToWarden::Partners
             | ToWarden::PeerGone { .. }
             | ToWarden::NodeGone { .. }
             | ToWarden::NodeAt { .. } => return,

@@ -42,7 +42,7 @@ impl Deputy {
     }
 
     pub(super) fn can_come_home(&self, pid: u32) -> bool {
-        self.is_guest_recent
+        self.terms.supplements
             && !self.is_confined()
             && self.processes.get(&pid).is_some_and(|home| !home.borrows_memory)
     }

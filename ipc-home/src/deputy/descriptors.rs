@@ -1,4 +1,4 @@
-//! What the descriptors of a deputy are, as far as it matters to calls that are larger than a slot.
+//! What the descriptors of a deputy are, as far as it matters to large calls and to direct ways.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -11,6 +11,7 @@ use crate::syscall::at_home::{Pieces, at_home};
 use crate::syscall::marshal::{PAYLOAD_BYTES, Request};
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
+use crate::ways::protocol::Descriptor;
 
 /// What a descriptor of the deputy is.
 pub(super) fn file_class(pid: u32, fd: u64) -> FileClass {
@@ -42,6 +43,15 @@ pub(super) fn may_cut_a_record(pid: u32, request: &Request) -> bool {
     };
     let appends = || writes() && flags(pid, request.args[0]).is_some_and(|flags| flags & libc::O_APPEND != 0);
     request.slot_bytes >= PAYLOAD_BYTES && is_on_descriptor() && (appends() || has_messages())
+}
+
+/// The descriptor that a call has made for a file that was there before, such as a pipe by the name `/dev/stdout`.
+pub(super) fn opened(pid: u32, nr: u32, result: i64) -> Option<Descriptor> {
+    let opens = matches!(
+        i64::from(nr),
+        libc::SYS_open | libc::SYS_openat | libc::SYS_openat2 | libc::SYS_creat | libc::SYS_pidfd_getfd
+    );
+    i32::try_from(result).ok().filter(|fd| opens && *fd >= 0).map(|fd| Descriptor { pid, fd })
 }
 
 /// How a descriptor was opened.

@@ -14,7 +14,7 @@ use migration::travel::image::SignalAction;
 
 use super::Deputy;
 use super::births::birth_flags;
-use super::descriptors::{file_class, may_cut_a_record};
+use super::descriptors::{file_class, may_cut_a_record, opened};
 use super::mapped::{Mapped, is_shared_writable};
 use super::restart::interrupted_before;
 use super::state::{Effect, Shadow, Thread};
@@ -52,7 +52,7 @@ impl Deputy {
                 Ok(thread.park(task))
             }
             Work::Call { seq, request, .. }
-                if may_cut_a_record(thread.pid, &request) && self.can_come_home(thread.pid) =>
+                if self.can_come_home(thread.pid) && may_cut_a_record(thread.pid, &request) =>
             {
                 self.come_home(thread, tid, seq);
                 Ok(thread.park(task))
@@ -177,6 +177,7 @@ impl Deputy {
         if call.shares_file && result >= 0 {
             self.effects.push_back(Effect::Mapped { pid: thread.pid });
         }
+        self.effects.extend(opened(thread.pid, call.nr, result).map(Effect::Opened));
         let base = self.foothold.slot(thread.slot);
         let collected = call.placed.as_ref().map_or_else(
             || Ok(Vec::new()),

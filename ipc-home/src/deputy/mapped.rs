@@ -37,7 +37,7 @@ impl Deputy {
 
     /// What a deputy has mapped at this address for its body.
     pub(super) fn mapped(&mut self, pid: u32, address: i64) -> Mapped {
-        if !self.is_guest_recent {
+        if !self.terms.supplements {
             // It maps nothing shared that can be written, and fetches the rest like a file.
             return Mapped::File;
         }

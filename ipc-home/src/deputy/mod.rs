@@ -80,8 +80,8 @@ pub struct Deputy {
     confinement: Option<Confinement>,
     /// The family comes home: nothing is executed any more.
     recalled: bool,
-    /// The guest knows shared memory, and asks for a return when it is told that only the program itself can make a call.
-    is_guest_recent: bool,
+    /// Of the guest.
+    terms: Terms,
     /// Signals that came since then.
     held: HashMap<u32, Vec<Vec<u8>>>,
     shared: SharedMemory,
@@ -103,7 +103,7 @@ impl Deputy {
             lasting_calls: 0,
             confinement: None,
             recalled: false,
-            is_guest_recent: false,
+            terms: Terms::default(),
             held: HashMap::new(),
         }
     }
@@ -212,7 +212,7 @@ impl Deputy {
 
     /// The calls that come from now on are from a guest with these terms.
     pub fn serve(&mut self, terms: Terms) {
-        self.is_guest_recent = terms.supplements;
+        self.terms = terms;
     }
 
     /// A message of a body thread.
@@ -222,7 +222,7 @@ impl Deputy {
         if let Some(seq) = message.call() {
             let is_under_way = thread.is_at(seq);
             match thread.replies.asked(seq, is_under_way) {
-                Asked::New => {}
+                Asked::New => thread.give_up_call(),
                 Asked::UnderWay => return,
                 Asked::Answered((message, tail)) => {
                     let (message, tail) = (message.clone(), tail.clone());
@@ -245,7 +245,8 @@ impl Deputy {
             FromBody::Call { seq, request, issue } => {
                 thread.add(Work::Call { seq, request, image: tail, issue });
             }
-            FromBody::Settle { seq } => return self.settle(tid, seq),
+            FromBody::Interrupt { seq } if !thread.is_at(seq) => return,
+            FromBody::Settle { seq } | FromBody::Interrupt { seq } => return self.settle(tid, seq),
             FromBody::MapFile { seq, args } => thread.add(Work::MapFile { seq, args }),
             FromBody::Birth { seq, flags, exit_signal } => {
                 thread.add(Work::Birth { seq, flags, exit_signal });

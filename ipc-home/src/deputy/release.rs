@@ -184,7 +184,7 @@ impl Deputy {
 
     fn stop(&mut self, tid: u32) -> Result<(), TraceError> {
         let Some(mut thread) = self.threads.remove(&tid) else { return Ok(()) };
-        let queued: Vec<u64> = thread.outstanding().into_iter().collect();
+        let queued = thread.queued();
         tracing::debug!(tid, ?queued, state = thread.state.name(), "recalled");
         let mut failure = None;
         let state = match std::mem::replace(&mut thread.state, Shadow::Lost) {
@@ -211,7 +211,9 @@ impl Deputy {
                 Ok(event) => {
                     let task = task.stopped();
                     self.job_control(&mut thread, tid, event);
-                    self.end_call(&mut thread, task, call, event)
+                    let state = self.end_call(&mut thread, task, call, event);
+                    queued.into_iter().for_each(|seq| self.send_back(&mut thread, tid, seq));
+                    state
                 }
                 Err(error) => {
                     failure = Some(error);

@@ -14,6 +14,7 @@ use super::slots::Slots;
 use super::work::{Call, Work};
 use crate::protocol::ToBody;
 use crate::replies::Replies;
+use crate::ways::protocol::Descriptor;
 
 /// A process of the family, as home keeps it.
 #[derive(Debug)]
@@ -109,6 +110,8 @@ pub enum Effect {
         /// The process.
         pid: u32,
     },
+    /// A process has opened a file, and is about to hear of it.
+    Opened(Descriptor),
     /// A thread has a new program image; nothing of it has run yet.
     Exec {
         /// The process, and from now on the thread's id.
@@ -186,15 +189,22 @@ impl Thread {
         Ok(base)
     }
 
-    /// The number of the call under way or waiting.
-    pub(super) fn outstanding(&self) -> Option<u64> {
-        if let Shadow::Calling(_, call) = &self.state {
-            return Some(call.seq);
+    /// The numbers of the calls that wait for their turn.
+    pub(super) fn queued(&self) -> Vec<u64> {
+        self.queue
+            .iter()
+            .filter_map(|work| match work {
+                Work::Call { seq, .. } | Work::MapFile { seq, .. } | Work::Exec { seq, .. } => Some(*seq),
+                _ => None,
+            })
+            .collect()
+    }
+
+    /// A later call has come, so nobody waits for the one under way: the guest's `Interrupt` was lost in a move.
+    pub(super) fn give_up_call(&mut self) {
+        if let (Shadow::Calling(task, _), false) = (&self.state, self.settling) {
+            self.settling = task.interrupt().is_ok();
         }
-        self.queue.iter().find_map(|work| match work {
-            Work::Call { seq, .. } | Work::MapFile { seq, .. } | Work::Exec { seq, .. } => Some(*seq),
-            _ => None,
-        })
     }
 
     /// Whether the call of this number is being executed, or will be.

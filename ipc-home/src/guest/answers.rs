@@ -25,11 +25,14 @@ impl Guest {
     /// Home's answer.
     pub(super) fn returned(&mut self, tid: u32, seq: u64, result: i64, file: FileClass, tail: &Bytes) {
         self.call_bytes += tail.len() as u64;
-        let Some(thread) = self.threads.get_mut(&tid) else { return };
-        if thread.seq != seq {
-            tracing::warn!(tid, seq, expected = thread.seq, "an answer to another call");
+        if self.threads.get(&tid).is_none_or(|thread| thread.seq != seq) {
+            return tracing::debug!(tid, seq, "an answer that nobody waits for");
+        }
+        if self.replied(tid, result, tail) {
             return;
         }
+        self.ways().heard_from_home();
+        let Some(thread) = self.threads.get_mut(&tid) else { return };
         let next = match std::mem::replace(&mut thread.standing, Standing::Lost) {
             Standing::Waiting(task, call) => self.complete(tid, task, call, result, file, tail),
             Standing::Trapped(task, Trapped::Settling(signal)) => {
@@ -53,14 +56,17 @@ impl Guest {
         &mut self,
         tid: u32,
         task: Running,
-        call: Waiting,
+        mut call: Waiting,
         result: i64,
         file: FileClass,
         tail: &Bytes,
     ) -> Standing {
+        if self.is_given_back(tid, &mut call, result) {
+            return self.route(tid, task, call);
+        }
         let id = call.notification;
         match &call.kind {
-            Kind::Gathering(_) | Kind::Homeward => Standing::Waiting(task, call),
+            Kind::Gathering(_) | Kind::Homeward | Kind::Direct(_) => Standing::Waiting(task, call),
             Kind::Mirrored if result >= 0 => self.answer(tid, task, id, Answer::Continue),
             Kind::Mirrored => self.answer(tid, task, id, Answer::Return(result)),
             // A signal came in between: it is queued, and there may be more.

@@ -3,14 +3,16 @@
 use migration::travel::image::Rest;
 
 use crate::syscall::marshal::Memory;
-use crate::syscall::rest::uncounted;
+
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
 
 /// The arguments with what is left of the timeout, where it is an argument by itself.
 pub(super) fn with_rest(nr: u32, args: [u64; 6], rest: Rest) -> [u64; 6] {
     let mut left = args;
-    if let (Rest::Left(ns), Some(timeout)) = (rest, uncounted(nr.into())) {
+    if let Rest::Left(ns) = rest
+        && let Some(timeout) = row(nr).and_then(|row| row.args.iter().position(|arg| *arg == Arg::Millis))
+    {
         left[timeout] = ns.div_ceil(NS_PER_MS);
     }
     left

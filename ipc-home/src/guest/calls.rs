@@ -1,5 +1,7 @@
 //! Calls that home executes: gathered from the body, answered to the body.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::sys::ptrace::{NO_CALL, RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume};
@@ -48,7 +50,18 @@ impl Guest {
         let (rest, moved) = again.map_or((Rest::Whole, 0), |again| (again.rest, again.moved));
         let kind = Kind::Gathering(0);
         let is_open = again.is_some_and(|again| again.is_open);
-        let call = Waiting { notification: id, nr, args, kind, file: None, is_again, is_open, rest, moved };
+        let call = Waiting {
+            notification: id,
+            nr,
+            args,
+            kind,
+            began: Instant::now(),
+            file: None,
+            is_again,
+            is_open,
+            rest,
+            moved,
+        };
         let next = self.dispatch(tid, task, call);
         self.stand(tid, next);
     }
@@ -73,7 +86,7 @@ impl Guest {
                 self.call_at_home(tid, task, call, ("mremap of a file mapping", libc::ENOMEM))
             }
             Class::Special(Special::Mremap) => self.answer(tid, task, id, Answer::Continue),
-            _ => self.forward(tid, task, call),
+            _ => self.route(tid, task, call),
         }
     }
 

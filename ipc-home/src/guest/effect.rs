@@ -8,6 +8,7 @@ use bytes::Bytes;
 use migration::travel::reports::Reports;
 
 use crate::protocol::FromBody;
+use crate::ways::protocol::Descriptor;
 
 /// What there is to tell home, or to do for the warden.
 #[derive(Debug)]
@@ -51,6 +52,8 @@ pub enum Effect {
         /// The number of pages.
         pages: u32,
     },
+    /// Ask home for a direct way.
+    Wish(Descriptor),
     /// Ask home to take the family back.
     ComeHome {
         /// What the program needs home for: a call, or a use of one.

@@ -28,6 +28,8 @@ pub struct Terms {
     pub opens_families: bool,
     /// It executes the calls of [`syscalls::earlier`], and takes supplements to images and to files under `/proc`.
     pub supplements: bool,
+    /// It lends pipes and connections to [direct ways](crate::ways).
+    pub ways: bool,
 }
 
 impl Guest {
@@ -61,6 +63,7 @@ impl Guest {
 
     /// Home says that only the program itself can make this call.
     pub(super) fn sent_home(&mut self, tid: u32, seq: u64) {
+        self.direct.recalled.remove(&tid);
         let Some(thread) = self.threads.get_mut(&tid).filter(|thread| thread.seq == seq) else { return };
         let next = match std::mem::replace(&mut thread.standing, Standing::Lost) {
             Standing::Waiting(task, call) => {

@@ -19,9 +19,12 @@ use crate::protocol::FileClass;
 use crate::syscall::rest;
 
 impl Guest {
-    /// True while some thread is in the middle of something that must end first: a clone, an exec, a mapping.
+    /// True while some thread is in the middle of something that must end first: a clone, an exec, a mapping, a direct way.
     #[must_use]
     pub fn is_busy(&self) -> bool {
+        if self.direct.is_busy() {
+            return true;
+        }
         self.threads.values().any(|thread| {
             thread.birth.is_some()
                 || thread.lends_memory_to.is_some()

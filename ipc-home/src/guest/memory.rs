@@ -42,6 +42,15 @@ impl<'a> View<'a> {
         self.missing.get()
     }
 
+    /// Writes as the kernel would for the program: not into a file's pages that it may only read.
+    pub(super) fn store(&self, addr: u64, data: &[u8]) -> Result<(), Fault> {
+        let len = data.len() as u64;
+        if self.is_from_home(addr, addr.saturating_add(len)) && self.room(addr, len)? < len {
+            return Err(Fault { addr });
+        }
+        if data.is_empty() { Ok(()) } else { self.write(addr, data) }
+    }
+
     fn is_from_home(&self, start: u64, end: u64) -> bool {
         self.from_home.iter().any(|range| range.start < end && start < range.end)
     }

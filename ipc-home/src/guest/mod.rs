@@ -19,6 +19,7 @@ mod births;
 mod calls;
 mod clocks;
 mod clone;
+mod direct;
 mod effect;
 mod events;
 mod exchange;
@@ -55,6 +56,7 @@ use migration::sys::{pidfd, signal};
 use migration::travel::image::{Backing, ProcessImage};
 use migration::travel::supplement::Account;
 use migration::travel::tracking::SharedWritten;
+use transport::KeyHash;
 
 use crate::protocol::{FromBody, ToBody};
 use state::{Again, Standing, Thread, Trapped};
@@ -91,15 +93,16 @@ pub struct Guest {
     /// On the memory of each process, by pid: a new program keeps those of the former one.
     limits: HashMap<u32, Limits>,
     terms: Terms,
+    direct: direct::Direct,
     /// Home was asked to take the family back since it began to run.
     has_asked_home: bool,
     signals: HashMap<i32, migration::sys::ptrace::SigInfo>,
 }
 
 impl Guest {
-    /// A family without processes.
+    /// A family without processes, at the warden with this key.
     #[must_use]
-    pub fn new(foothold: Foothold, waiter: Rc<Waiter>, terms: Terms) -> Guest {
+    pub fn new(foothold: Foothold, waiter: Rc<Waiter>, terms: Terms, key: KeyHash) -> Guest {
         Guest {
             foothold,
             waiter,
@@ -121,6 +124,7 @@ impl Guest {
             closed: HashMap::new(),
             limits: HashMap::new(),
             terms,
+            direct: direct::Direct::new(key),
             has_asked_home: false,
             signals: HashMap::new(),
         }
@@ -197,11 +201,6 @@ impl Guest {
         }
     }
 
-    /// What there is to tell home or to do for the warden, in order.
-    pub fn take(&mut self) -> Option<Effect> {
-        self.effects.pop_front()
-    }
-
     /// The processes by their pid at home.
     #[must_use]
     pub fn processes(&self) -> &BTreeMap<u32, BodyProcess> {
@@ -253,6 +252,7 @@ impl Guest {
             ToBody::Return { seq, result, file } => self.returned(tid, seq, result, file, tail),
             ToBody::ComeHome { seq } => self.sent_home(tid, seq),
             ToBody::Signal { number, info } => self.signal(tid, number, &info),
+            ToBody::Fold(way) => self.ways().fold(way),
             ToBody::Stop => {
                 let _ = outer.map(|outer| signal::kill(outer, libc::SIGSTOP));
             }
@@ -264,6 +264,7 @@ impl Guest {
 
     fn send(&mut self, tid: u32, message: FromBody, tail: Bytes) {
         self.call_bytes += tail.len() as u64;
+        self.close_gate_for(tid, &message);
         self.effects.push_back(Effect::Send { tid, message, tail });
     }
 }

@@ -54,6 +54,7 @@ impl Guest {
         if signal::queue(process.outer, only, info.signo(), self.cookies).is_ok() {
             self.signals.insert(self.cookies, info);
         }
+        self.ways().heard_from_home();
     }
 
     /// A signal is about to be delivered to a body thread.

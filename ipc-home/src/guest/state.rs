@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use migration::arrive::sharing::SharedMemory;
@@ -21,6 +22,7 @@ use migration::travel::tracking::SharedWritten;
 use migration::vdso::Vdso;
 
 use super::answers::is_restart;
+use super::direct::{Progress, Sight};
 use super::stepping::Stepping;
 use crate::protocol::FileClass;
 use crate::syscall::marshal::{Scatter, Split};
@@ -118,6 +120,7 @@ pub(super) struct Waiting {
     pub(super) nr: u32,
     pub(super) args: [u64; 6],
     pub(super) kind: Kind,
+    pub(super) began: Instant,
     /// What its descriptor is, once a piece of it has come back.
     pub(super) file: Option<FileClass>,
     /// A move has interrupted it.
@@ -178,6 +181,8 @@ pub(super) enum Kind {
     Mirrored,
     /// Home was only asked whether signals wait; then the guest's kernel does the call.
     Synced,
+    /// It waits for a direct way.
+    Direct(Box<Progress>),
 
     /// None comes: the call is made again at home, once the family is there.
     Homeward,
@@ -229,6 +234,7 @@ pub(super) struct Thread {
     pub(super) seq: u64,
     pub(super) standing: Standing,
     pub(super) birth: Option<Birth>,
+    pub(super) sight: Sight,
     /// Its processor time at former nodes.
     pub(super) spent_before: Spent,
     /// The child that runs on this thread's memory until it has a program of its own: no signal or stop reaches the
@@ -268,6 +274,7 @@ impl Thread {
             seq,
             standing,
             birth: None,
+            sight: Sight::default(),
             spent_before: Spent::default(),
             lends_memory_to: None,
             mask_in_call: None,

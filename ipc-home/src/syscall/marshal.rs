@@ -28,7 +28,7 @@ mod split;
 mod text;
 mod unusable;
 mod value;
-mod vector;
+pub(crate) mod vector;
 
 pub use contained::Contained;
 pub use gather::{GatherError, Plan, gather, gather_piece};

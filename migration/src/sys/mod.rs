@@ -7,6 +7,7 @@
 
 pub mod clock;
 pub mod confine;
+pub mod epoll;
 pub mod fds;
 pub mod kcmp;
 pub mod kernel;
@@ -24,6 +25,7 @@ pub mod ptrace;
 pub mod readiness;
 pub mod seccomp;
 pub mod signal;
+pub mod sockopt;
 pub mod spawn;
 pub mod uffd;
 pub mod wait;

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::{fs, io};
 
 use rustix::net::{
@@ -87,20 +88,41 @@ pub enum Open {
     Socket(u64),
     /// A pipe, and whether it is written.
     Pipe(u64, bool),
+    /// An epoll instance; all have the same inode.
+    Epoll,
 }
 
-/// The sockets and pipes of a process.
-pub fn open_in(pid: u32) -> impl Iterator<Item = Open> {
-    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().filter_map(|entry| {
-        let target = entry.path().read_link().ok()?;
-        match target.to_str()?.strip_suffix(']')?.split_once(":[")? {
+impl Open {
+    /// From an entry of `/proc/PID/fd`.
+    #[must_use]
+    pub fn at(link: &Path) -> Option<Open> {
+        match link.read_link().ok()?.to_str()?.strip_suffix(']')?.split_once(":[")? {
             ("socket", inode) => Some(Open::Socket(inode.parse().ok()?)),
             ("pipe", inode) => {
-                Some(Open::Pipe(inode.parse().ok()?, entry.metadata().ok()?.mode() & 0o200 != 0))
+                Some(Open::Pipe(inode.parse().ok()?, link.symlink_metadata().ok()?.mode() & 0o200 != 0))
             }
+            ("anon_inode", "eventpoll") => Some(Open::Epoll),
             _ => None,
         }
-    })
+    }
+
+    /// Of a socket or a pipe.
+    #[must_use]
+    pub fn inode(self) -> Option<u64> {
+        match self {
+            Open::Socket(inode) | Open::Pipe(inode, _) => Some(inode),
+            Open::Epoll => None,
+        }
+    }
+}
+
+/// All such descriptors of a process, with their numbers.
+pub fn open_in(pid: u32) -> impl Iterator<Item = (i32, Open)> {
+    fs::read_dir(format!("/proc/{pid}/fd"))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, Open::at(&entry.path())?)))
 }
 
 fn unix(inode: Option<u32>) -> io::Result<Vec<Socket>> {

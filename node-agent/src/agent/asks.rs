@@ -133,6 +133,11 @@ impl Agent {
                 tokio::spawn(async move { answer(&reply, Response::Connections(found.await)) });
                 return;
             }
+            Request::LentEnds => {
+                let found = self.all_lent_ends();
+                tokio::spawn(async move { answer(&reply, Response::LentEnds(found.await)) });
+                return;
+            }
             Request::Passages => {
                 let (told, others) = (self.node.me.addr, self.node.reach.others());
                 let trying = self.peers.passages(&self.programs.nursery, told, others);

@@ -54,6 +54,8 @@ pub(super) enum Event {
     JoinerAnswered { name: String, renews: bool, from: SocketAddr, result: Result<(), String> },
     /// A warden was asked how its family is.
     WardenAnswered { socket: PathBuf, status: Result<WardenStatus, WardenError> },
+    /// A guest warden has told of its direct ways.
+    Partners { socket: PathBuf, round_trips_per_s: Vec<(String, f64)> },
     /// A warden's process is no more.
     WardenEnded { socket: PathBuf, pid: u32 },
     /// Something happened to a move.

@@ -58,19 +58,49 @@ impl Agent {
 
     /// Those of the whole cluster, but for nodes that do not answer.
     pub(super) fn connections(&self) -> impl Future<Output = Vec<Connection>> + use<> {
-        let others = self.peers.connections().filter(|(id, _)| self.peers.affirms(*id, TELLS_ENDS));
-        let others: Vec<_> = others.map(|(id, line)| (self.peers.name_of(id), line.clone())).collect();
-        let (me, own) = (self.node.me.name.clone(), self.held_ends());
+        let list = |response| if let PeerResponse::Ends(ends) = response { Some(ends) } else { None };
+        let homes = self.of_each_node((TELLS_ENDS, PeerRequest::Ends), list, self.held_ends());
+        async move { pair(&homes.await) }
+    }
+
+    /// The inodes of the pipes and sockets that this node's wardens have: among them are those with a direct way.
+    pub(super) fn lent_ends(&self) -> impl Future<Output = Vec<u64>> + use<> {
+        let wardens: Vec<u32> = self.programs.families.homes().map(|family| family.status.pid).collect();
+        let look = || {
+            wardens
+                .into_iter()
+                .flat_map(sockets::open_in)
+                .filter_map(|(_, open)| open.inode())
+                .take(ENDS_MAX)
+                .collect()
+        };
+        async move { spawn_blocking(look).await.unwrap_or_default() }
+    }
+
+    /// The same of each node that answers.
+    pub(super) fn all_lent_ends(&self) -> impl Future<Output = Vec<(String, Vec<u64>)>> + use<> {
+        let list = |response| if let PeerResponse::LentEnds(inodes) = response { Some(inodes) } else { None };
+        self.of_each_node((TELLS_LENT_ENDS, PeerRequest::LentEnds), list, self.lent_ends())
+    }
+
+    /// A list from each node that has this fact, with its name.
+    fn of_each_node<T, F: Future<Output = Vec<T>>>(
+        &self,
+        (fact, request): (&str, PeerRequest),
+        list: fn(PeerResponse) -> Option<Vec<T>>,
+        own: F,
+    ) -> impl Future<Output = Vec<(String, Vec<T>)>> + use<T, F> {
+        let others = self.peers.connections().filter(|(id, _)| self.peers.affirms(*id, fact));
+        let others: Vec<_> =
+            others.map(|(id, line)| (self.peers.name_of(id), line.clone(), request.clone())).collect();
+        let me = self.node.me.name.clone();
         async move {
-            let asked = others.into_iter().map(|(home, line)| async move {
-                let Ok(PeerResponse::Ends(ends)) = peers::ask(&line, &PeerRequest::Ends).await else {
-                    return (home, Vec::new());
-                };
-                (home, ends)
+            let asked = others.into_iter().map(|(home, line, request)| async move {
+                (home, peers::ask(&line, &request).await.ok().and_then(list).unwrap_or_default())
             });
             let (mut homes, own) = tokio::join!(join_all(asked), own);
             homes.push((me, own));
-            pair(&homes)
+            homes
         }
     }
 }
@@ -94,7 +124,8 @@ fn look(mut pids: BTreeSet<u32>) -> Vec<Held> {
             continue;
         }
         pids.insert(process.pid);
-        let ends = sockets::open_in(process.pid).filter_map(|open| match open {
+        let ends = sockets::open_in(process.pid).filter_map(|(_, open)| match open {
+            Open::Epoll => None,
             Open::Pipe(inode, writes) => Some((End::Pipe { inode, writes }, (inode, None))),
             Open::Socket(inode) => sockets.get(&inode).map(|(end, bytes)| (*end, (inode, *bytes))),
         });
@@ -152,6 +183,9 @@ fn pair(homes: &[(String, Vec<Held>)]) -> Vec<Connection> {
 
 /// The name of a fact: the node knows the question for its ends.
 pub(super) const TELLS_ENDS: &str = "tells ends";
+
+/// The same for those that are lent.
+pub(super) const TELLS_LENT_ENDS: &str = "tells lent ends";
 
 // So many fit a message.
 const ENDS_MAX: usize = 8000;

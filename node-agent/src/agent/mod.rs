@@ -159,6 +159,9 @@ impl Agent {
             Event::JoinerAnswered { name, renews, from, result } => {
                 self.on_joiner(&name, renews, from, result);
             }
+            Event::Partners { socket, round_trips_per_s } => {
+                self.programs.families.set_partners(&socket, round_trips_per_s)
+            }
             Event::WardenAnswered { socket, status } => self.on_warden_answered(&socket, status),
             Event::WardenEnded { socket, pid } => self.on_warden_ended(&socket, pid),
             Event::Move { ticket, event } => self.on_move(ticket, event),

@@ -29,7 +29,7 @@ mod news;
 mod talk;
 
 pub(super) use news::Homecoming;
-pub(super) use talk::{Conversation, WardenError, is_served, status, tell};
+pub(super) use talk::{Conversation, WardenError, is_served, partners, status, tell};
 
 /// What this node's wardens are started with.
 #[derive(Debug)]

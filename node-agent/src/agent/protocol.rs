@@ -80,6 +80,8 @@ pub enum PeerRequest {
     Ports(Listing),
     /// Which ends of pipes and connections have your programs? Answered by `Ends`; only for those who tell that they know it.
     Ends,
+    /// Which of them have direct ways? Answered by `LentEnds`; only for those who tell that they know it.
+    LentEnds,
 }
 
 /// What the other answers.
@@ -109,6 +111,8 @@ pub enum PeerResponse {
     Echo(Option<Echo>),
     /// To `Ends`.
     Ends(Vec<Held>),
+    /// To `LentEnds`: their inodes.
+    LentEnds(Vec<u64>),
 }
 
 /// An agent introduces itself.

@@ -116,7 +116,8 @@ impl Lone {
                             ToWarden::Move { .. }
                             | ToWarden::PeerGone { .. }
                             | ToWarden::NodeGone { .. }
-                            | ToWarden::NodeAt { .. } => return,
+                            | ToWarden::NodeAt { .. }
+                            | ToWarden::Partners => return,
                         };
                         let Some(answer) = &answers[index] else { return };
                         writer.send(answer, &[]).await.unwrap();

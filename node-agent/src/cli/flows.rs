@@ -24,7 +24,9 @@ pub(super) async fn flows(common: &Common, is_json: bool) -> Result<(), Failure>
         return print_json(&json!({ "flows": flows }));
     }
     let mut table = Table::new(COLUMNS);
-    for Conversation { from, to, by, connections, crosses_nodes, bytes_per_s } in flows {
+    for flow in flows {
+        let (by, Conversation { from, to, connections, crosses_nodes, bytes_per_s, .. }) =
+            (flow.means(), flow);
         #[allow(clippy::cast_possible_truncation, reason = "parts of a byte are not shown")]
         let rate = bytes_per_s.map_or("unknown".into(), |rate| table::bytes(rate as u64));
         let crosses = if crosses_nodes { "yes" } else { "no" };
@@ -60,7 +62,12 @@ impl Meter {
                 .retain(|other| other.to.home != port.to.home || !other.inodes.contains(&port.inodes[0]));
             connections.push(port);
         }
-        let mut all = self.sum_up(connections, &processes);
+        // An agent that does not know the question has no such ends.
+        let lent = match agent.ask(&Request::LentEnds, |_, _| {}).await {
+            Ok(Response::LentEnds(lent)) => lent,
+            _ => Vec::new(),
+        };
+        let mut all = self.sum_up(connections, &processes, &lent);
         all.extend(
             processes
                 .iter()
@@ -74,7 +81,12 @@ impl Meter {
         Ok(all)
     }
 
-    fn sum_up(&mut self, connections: Vec<Connection>, processes: &[Process]) -> Vec<Conversation> {
+    fn sum_up(
+        &mut self,
+        connections: Vec<Connection>,
+        processes: &[Process],
+        lent: &[(String, Vec<u64>)],
+    ) -> Vec<Conversation> {
         let (before, now, mut all) = (std::mem::take(&mut self.counted), Instant::now(), BTreeMap::new());
         for Connection { mut from, mut to, by, inodes, bytes } in connections {
             for talker in [&mut from, &mut to] {
@@ -82,18 +94,21 @@ impl Meter {
                     processes.iter().find(|process| process.pid == talker.pid && process.home == talker.home);
                 known.into_iter().for_each(|process| talker.at.clone_from(&process.at));
             }
-            let key = (to.home.clone(), inodes);
+            let is_direct = lent.iter().any(|(home, lent)| *home == to.home && lent.contains(&inodes[1]));
+            let (key, bytes) = ((to.home.clone(), inodes), bytes.filter(|_| !is_direct));
             let rate = bytes.zip(before.get(&key)).map(|(bytes, (former, at))| {
                 bytes.saturating_sub(*former) as f32 / (now - *at).as_secs_f32()
             });
             self.counted.extend(bytes.map(|bytes| (key, (bytes, now))));
-            let crosses_nodes = [&from.at, &to.home, &to.at].into_iter().any(|node| *node != from.home);
-            let sum = all.entry((from.clone(), to.clone(), by.clone()));
+            let crosses_nodes =
+                from.at != to.at || !is_direct && (from.home != from.at || to.home != from.at);
+            let sum = all.entry((from.clone(), to.clone(), by.clone(), is_direct));
             let sum = sum.or_insert(Conversation {
                 from,
                 to,
                 by,
                 connections: 0,
+                is_direct,
                 crosses_nodes,
                 bytes_per_s: None,
             });
@@ -136,6 +151,7 @@ fn of_calls(process: &Process) -> Conversation {
         to,
         by: "calls".into(),
         connections: 1,
+        is_direct: false,
         crosses_nodes: true,
         bytes_per_s: Some(process.call_bytes_per_s),
     }

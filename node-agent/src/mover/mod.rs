@@ -170,7 +170,7 @@ impl Mover {
             FromWarden::Refused(reasons) => {
                 self.fail(ExitCode::Refused, reasons, &format!("homing why {}", self.order.pid))
             }
-            FromWarden::Offer(_) | FromWarden::Status(_) => {
+            FromWarden::Offer(_) | FromWarden::Status(_) | FromWarden::Partners(_) => {
                 self.state = State::Moving;
                 Vec::new()
             }

@@ -87,6 +87,8 @@ pub enum ToWarden {
         /// Its present address.
         ip: IpAddr,
     },
+    /// Guest: answered by `Partners`. Wardens that are older than this hang up.
+    Partners,
 }
 
 /// A warden's answer.
@@ -114,6 +116,8 @@ pub enum FromWarden {
     },
     /// To `Status`.
     Status(WardenStatus),
+    /// To `Partners`: the guests at the other ends of direct ways, each with the round trips in a second since the last answer.
+    Partners(Vec<(String, f64)>),
 }
 
 /// One completed move in figures.

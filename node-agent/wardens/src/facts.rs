@@ -11,7 +11,7 @@ pub(super) fn own() -> Facts {
     let version = env!("CARGO_PKG_VERSION");
     let facts =
         Facts::default().with(VERSION, &version).with(VDSO, &own.bytes()).with(VDSO_DATA, &own.data());
-    facts.with(SHARES_MEMORY, &true).with(SUPPLEMENTS, &true)
+    facts.with(SHARES_MEMORY, &true).with(SUPPLEMENTS, &true).with(WAYS, &true)
 }
 
 /// What the other one does for a family; a guest warden has only the terms that both sides share.
@@ -22,6 +22,7 @@ pub(super) fn terms(of: &Facts) -> Terms {
         shares_memory: has(SHARES_MEMORY),
         opens_families: has(OPEN_FAMILIES),
         supplements: has(SUPPLEMENTS),
+        ways: has(WAYS),
     }
 }
 
@@ -51,6 +52,7 @@ const TAKES_BACK: &str = "takes-back";
 const OPEN_FAMILIES: &str = "open-families";
 const SHARES_MEMORY: &str = "shares-memory";
 const SUPPLEMENTS: &str = "supplements";
+const WAYS: &str = "ways";
 const VDSO: &str = "vdso";
 const VDSO_DATA: &str = "vdso-data";
 

@@ -1,9 +1,11 @@
-//! Hostile bytes for wardens: what the other one says about a move, and which pages it wants.
+//! Hostile bytes for wardens: what the other one says about a move or a way, and which pages it wants.
 
 use std::time::Duration;
 
 use fuzzing::messages::{all, messages};
 use fuzzing::{choice, target};
+use ipc_home::ways::protocol::{Content, Descriptor, End, Note, Order, Partner, Report, Word};
+use ipc_home::ways::queue::{Capacity, Stretch};
 use migration::process::foothold::Foothold;
 use migration::travel::handoff::{Ask, Digest};
 use migration::travel::image::{FamilyImage, Layout, ProcessImage, ThreadImage};
@@ -22,6 +24,44 @@ fn family() -> FamilyImage {
     let process =
         ProcessImage { pid: 77, command: "sim".into(), threads: vec![thread], ..Default::default() };
     FamilyImage { processes: vec![process] }
+}
+
+#[test]
+fn fault_f44_messages_about_ways() {
+    let valid = || {
+        let (key, descriptor, capacity) =
+            (KeyHash([1; 32]), Descriptor { pid: 7, fd: 3 }, Capacity::Stream(212_992));
+        let mine = Partner { way: 1, key, ip: [10, 0, 0, 2].into(), node: "bravo".into() };
+        let end = End {
+            holders: vec![(descriptor, true)],
+            epolls: vec![descriptor],
+            inbound: capacity,
+            outbound: capacity,
+            sender: vec![1, 0],
+        };
+        let stretch = Stretch { at: 9, bytes: vec![1, 2, 3] };
+        let content = Content { inbound: stretch.clone(), ..Content::default() };
+        [
+            all(0, "order", &[Order::Hold(end, mine.clone()), Order::Open(content.clone())]),
+            all(1, "report", &[Report::Rest { content: Some(content), calls: 5 }]),
+            all(
+                2,
+                "word",
+                &[
+                    Word::Offer { yours: descriptor, inode: 8, capacities: [capacity; 2], mine },
+                    Word::Rest(stretch),
+                ],
+            ),
+            all(3, "notes", &[vec![Note::Heard(key, 2), Note::Written(1, 100), Note::Ping(4)]]),
+        ]
+        .concat()
+    };
+    target!("ways").valid(valid).length_max(MESSAGE_BYTES_MAX).run(choice([
+        messages::<Order>(),
+        messages::<Report>(),
+        messages::<Word>(),
+        messages::<Vec<Note>>(),
+    ]));
 }
 
 #[test]

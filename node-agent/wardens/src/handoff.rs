@@ -39,6 +39,7 @@ mod meaning;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use ipc_home::ways::protocol::{Descriptor, Order, Report, WayId};
 use migration::process::foothold::Foothold;
 use migration::travel::handoff::{Ask, Digest};
 use migration::travel::image::{FamilyImage, ProcessImage};
@@ -158,6 +159,8 @@ pub(super) enum ToGuest {
         /// Home has what lies before this offset.
         from: u64,
     },
+    /// About a direct way. For guests whose facts name ways.
+    Way(WayId, Order),
 }
 
 /// From a guest warden to the home warden.
@@ -249,6 +252,10 @@ pub(super) enum ToHome {
     Released(Vec<u64>),
     /// The answer to `ReadShared`; none for memory that has never come here.
     Shared(Option<Stretch>),
+    /// This descriptor is busy: a direct way would pay. For homes whose facts name ways.
+    Wish(Descriptor),
+    /// About a direct way.
+    Way(WayId, Report),
 }
 
 /// A part of shared memory. Between what was asked for and its start all is zero.

@@ -56,11 +56,16 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
 /// Those whose bytes go between nodes stand out.
 fn programs(buffer: &mut Buffer, area: Rect, app: &App) {
     let row = |conversation: &Conversation| {
-        let Conversation { from, to, by, crosses_nodes, bytes_per_s, .. } = conversation;
+        let Conversation { from, to, crosses_nodes, bytes_per_s, .. } = conversation;
         let style = if *crosses_nodes { app.theme.heading() } else { app.theme.plain() };
-        [from.to_string(), to.to_string(), by.clone(), bytes_per_s.map_or("?".to_owned(), bytes_rate)]
-            .map(|text| (text, style))
-            .to_vec()
+        [
+            from.to_string(),
+            to.to_string(),
+            conversation.means(),
+            bytes_per_s.map_or("?".to_owned(), bytes_rate),
+        ]
+        .map(|text| (text, style))
+        .to_vec()
     };
     let rows: Vec<Vec<Cell>> = app.conversations.iter().map(row).collect();
     table(buffer, area, PROGRAM_COLUMNS, &rows, None, false, app.theme);

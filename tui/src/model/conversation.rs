@@ -15,10 +15,20 @@ pub struct Conversation {
     pub by: String,
     /// The number of pipes or connections that are summed up here.
     pub connections: u32,
-    /// Whether the bytes go between nodes: also those of two programs at one guest go through their homes.
+    /// Whether the bytes go between nodes: also those of two programs at one guest go through their homes, but by a direct way.
     pub crosses_nodes: bool,
+    /// Whether they go past the homes.
+    pub is_direct: bool,
     /// In both directions; the kernel counts none for pipes and Unix sockets.
     pub bytes_per_s: Option<f32>,
+}
+
+impl Conversation {
+    /// As tables show what it goes by.
+    #[must_use]
+    pub fn means(&self) -> String {
+        if self.is_direct { format!("{}, direct", self.by) } else { self.by.clone() }
+    }
 }
 
 /// One of the two.

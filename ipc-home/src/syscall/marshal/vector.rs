@@ -12,15 +12,15 @@ use super::unusable::{Part, is_beyond, read_usable, unusable};
 
 /// A stretch of the body's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Segment {
+pub(crate) struct Segment {
     /// Where it starts.
-    pub(super) addr: u64,
+    pub(crate) addr: u64,
     /// Its length in bytes.
-    pub(super) len: u64,
+    pub(crate) len: u64,
 }
 
 /// Reads an array of `count` iovecs.
-pub(super) fn read(memory: &impl Memory, addr: u64, count: u64) -> Result<Vec<Segment>, GatherError> {
+pub(crate) fn read(memory: &impl Memory, addr: u64, count: u64) -> Result<Vec<Segment>, GatherError> {
     if count > IOVECS_MAX {
         return Err(GatherError::Invalid);
     }
@@ -42,12 +42,12 @@ pub(super) fn read(memory: &impl Memory, addr: u64, count: u64) -> Result<Vec<Se
 }
 
 /// Bytes in all segments.
-pub(super) fn total(segments: &[Segment]) -> u64 {
+pub(crate) fn total(segments: &[Segment]) -> u64 {
     segments.iter().fold(0, |sum, segment| sum.saturating_add(segment.len))
 }
 
 /// The part of the segments that follows the first `skip` bytes and has at most `take` bytes.
-pub(super) fn cut(segments: &[Segment], mut skip: u64, mut take: u64) -> Vec<Segment> {
+pub(crate) fn cut(segments: &[Segment], mut skip: u64, mut take: u64) -> Vec<Segment> {
     let mut part = Vec::new();
     for segment in segments {
         let skipped = skip.min(segment.len);

@@ -98,6 +98,11 @@ impl End {
         let _ = rustix::net::shutdown(&self.descriptor, how);
     }
 
+    /// The inode of the program's socket.
+    pub(crate) fn peer(&self) -> Option<u64> {
+        machine::sockets::peer_of(&self.descriptor).map(|peer| peer.inode.into())
+    }
+
     pub(crate) fn was_reset(&self) -> bool {
         self.was_reset.get()
     }

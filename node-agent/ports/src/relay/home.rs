@@ -56,12 +56,12 @@ pub(super) async fn answer(relay: Rc<Relay>, opening: Opening, mut stream: Strea
                 }
             }
         }
-        Opening::Right { .. } => {}
+        Opening::Right { .. } | Opening::KnowsWays => {}
     }
 }
 
 /// Not every socket that a link leads to is a port. The other node may have heard of a new one before this relay has.
-async fn await_listing(relay: &Relay, name: &Name) -> io::Result<()> {
+pub(super) async fn await_listing(relay: &Relay, name: &Name) -> io::Result<()> {
     let listed = async {
         while !relay.nodes.lists(relay.settings.node_id, name) {
             sleep(LOOK_AGAIN).await
@@ -133,7 +133,7 @@ fn holders(node: &str) -> HashMap<u64, Party> {
     for process in processes {
         let user = User { uid: process.uids[1], gid: process.gids[1], groups: Vec::new() };
         let party = Party { node: node.into(), pid: process.pid, program: process.comm.into(), user };
-        for open in sockets::open_in(process.pid) {
+        for (_, open) in sockets::open_in(process.pid) {
             if let Open::Socket(inode) = open {
                 holders.entry(inode).or_insert_with(|| party.clone());
             }

@@ -9,6 +9,7 @@ use rustix::net::Shutdown;
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_local;
 
+use super::bypass::Bypass;
 use super::line::{Heard, Line};
 use super::outlet::Outlet;
 use super::protocol::Frame;
@@ -26,6 +27,7 @@ pub(super) struct Junction {
     pub(super) onward: Mutex<Option<Outlet>>,
     /// From then on the program's close does not end the line.
     pub(super) is_spliced: Cell<bool>,
+    pub(super) bypass: Bypass,
 }
 
 #[derive(Clone, Copy)]
@@ -62,6 +64,7 @@ impl Junction {
             state,
             onward: Mutex::new(None),
             is_spliced: Cell::new(false),
+            bypass: Bypass::default(),
         });
         junction.ticket.relay.ends.borrow_mut().insert(junction.end.id, Rc::downgrade(&junction));
         spawn_local(async move {
@@ -85,7 +88,9 @@ impl Junction {
     async fn up(&self) -> io::Result<()> {
         let mut is_whole = false;
         while !is_whole && self.outlet.room().await {
-            is_whole = !self.send(self.end.read().await?, &self.outlet, self.role.is_borrowed)?;
+            let read = self.end.read().await?;
+            self.bypass.before_sending().await;
+            is_whole = !self.send(read, &self.outlet, self.role.is_borrowed)?;
         }
         if !is_whole {
             self.end.shut(Shutdown::Read);
@@ -112,9 +117,9 @@ impl Junction {
         Ok(true)
     }
 
-    async fn down(&self, mut line: Line) -> io::Result<()> {
+    async fn down(self: &Rc<Junction>, mut line: Line) -> io::Result<()> {
         loop {
-            let heard = line.hear().await;
+            let Some(heard) = self.sort_out_way(line.hear().await).await else { continue };
             let onward = self.onward.lock().await;
             let is_bare = *self.state.borrow() == State::Closed;
             let flow = match &*onward {

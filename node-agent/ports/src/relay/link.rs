@@ -22,6 +22,7 @@ pub(super) struct Link {
     /// As it was known when the link was made.
     pub(super) node: Member,
     next_number: Cell<u64>,
+    knows_ways: Cell<bool>,
     /// Streams of rights whose message was not read yet, by their parent's number and their own.
     unclaimed: RefCell<HashMap<(u64, u64), Stream>>,
     arrived: Notify,
@@ -50,6 +51,7 @@ impl Link {
             connection,
             node,
             next_number,
+            knows_ways: Cell::new(false),
             unclaimed: RefCell::default(),
             arrived: Notify::new(),
             ended: RefCell::default(),
@@ -67,6 +69,8 @@ impl Link {
 
     /// Takes the streams that the other relay opens, until the link is over.
     pub(super) async fn serve(self: &Rc<Link>, take: impl Fn(Opening, Stream) + Clone + 'static) {
+        // Or the link is over.
+        let _ = self.open(Opening::KnowsWays).await;
         while let Some((_, sender, mut receiver)) = self.connection.accept().await {
             let (link, take) = (Rc::clone(self), take.clone());
             spawn_local(async move {
@@ -74,6 +78,7 @@ impl Link {
                     return;
                 };
                 let stream = link.stream(number, sender, receiver);
+                link.knows_ways.update(|knows| knows || matches!(opening, Opening::KnowsWays));
                 let Opening::Right { parent } = opening else { return take(opening, stream) };
                 if !link.ended.borrow().contains(&parent) && link.connection.end().is_none() {
                     let _repeated = link.unclaimed.borrow_mut().insert((parent, number), stream);
@@ -94,6 +99,10 @@ impl Link {
 }
 
 impl Sending {
+    pub(super) fn knows_ways(&self) -> bool {
+        self.link.knows_ways.get()
+    }
+
     /// A stream for a right that the next message names by this number.
     pub(super) async fn branch(&self) -> io::Result<(u64, Stream)> {
         let stream = self.link.open(Opening::Right { parent: self.number }).await?;

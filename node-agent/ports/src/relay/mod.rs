@@ -37,6 +37,9 @@ use crate::names::OF_THE_NODE;
 use crate::users::Trust;
 use junction::Junction;
 
+pub use ipc_home::ways::talk::RELAY_VERB;
+
+mod bypass;
 mod datagrams;
 mod desk;
 mod export;
@@ -152,6 +155,9 @@ async fn serve(settings: Settings) -> io::Result<()> {
     if let Err(error) = node_ports::serve(&own_ports(&relay.settings)) {
         relay.note(format!("the ports below {OF_THE_NODE}/ are missing: {error}"));
     }
+    if let Err(error) = bypass::listen(&relay) {
+        relay.note(format!("ports of other homes have no direct ways: {error}"));
+    }
     writeln!(io::stdout())?;
     tokio::select! {
             () = desk::serve(&relay, listener) => {}
@@ -216,9 +222,6 @@ fn sweep(settings: &Settings) -> io::Result<()> {
 fn own_ports(settings: &Settings) -> PathBuf {
     settings.root.join(&settings.node_name).join(OF_THE_NODE)
 }
-
-/// The hidden verb of the `homing` command that runs [`main`].
-pub const RELAY_VERB: &str = "relay";
 
 const IDLE_MAX: Duration = Duration::from_secs(10);
 

@@ -125,6 +125,8 @@ async fn write(
                 }
                 stream.frames.send_bytes(&Frame::Message(rights), bytes).await.map_err(io::Error::other)?;
             }
+            // The offer stays without an answer.
+            Item::Word(Frame::Way(_)) if !stream.knows_ways() => {}
             Item::Word(frame) => stream.frames.send(&frame, &[]).await.map_err(io::Error::other)?,
             Item::Switch(next) => stream = next,
             Item::End => break,

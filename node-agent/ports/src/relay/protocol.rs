@@ -1,5 +1,6 @@
 //! What relays say to each other: one stream for each connection of programs, and one for each right that is sent along.
 
+use ipc_home::ways::protocol::Word;
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
@@ -18,6 +19,8 @@ pub(super) enum Opening {
     Shortcut(Token),
     /// Answered by the name and the usage of each port.
     Usage,
+    /// I know [`Frame::Way`]. A relay that does not drops this stream.
+    KnowsWays,
 }
 
 /// All others. A stream that ends without `Close` resets its connection.
@@ -34,6 +37,8 @@ pub(super) enum Frame {
         received: u64,
     },
     Route(Route),
+    /// A word of the home warden at this end about a direct way; `None` is its last.
+    Way(Option<Word>),
 }
 
 /// How a line leaves nodes that only pass its frames on. The two ends agree through these nodes, in the order of their

@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 use std::pin::pin;
 use std::rc::Rc;
 
+use ipc_home::ways::protocol::Word;
 use tokio::task::spawn_local;
 
 use super::export::{self, next_hop};
@@ -101,6 +102,9 @@ pub(super) async fn pass_on(
     match heard {
         Heard::End(ending) => return ControlFlow::Break(Some(ending)),
         Heard::Word(Frame::Route(_)) if !is_bare => {}
+        // Others may send on a line that is passed on.
+        Heard::Word(Frame::Way(Some(Word::Offer { .. }))) => from.outlet.say(Frame::Way(None)),
+        Heard::Word(Frame::Way(_)) => {}
         Heard::Word(word) => {
             to.room().await;
             to.say(word);

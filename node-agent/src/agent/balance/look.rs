@@ -4,11 +4,11 @@ use std::collections::HashSet;
 
 use cluster::membership::node_number;
 use machine::proc;
-use policy::balance::{NodeLoad, NodeNumber};
+use policy::balance::{NodeLoad, NodeNumber, Peer};
 use policy::gossip;
 use transport::ProcessId;
 
-use super::meter::Subject;
+use super::meter::{Appetite, Subject};
 use super::{Balancer, Context, News};
 
 impl Balancer {
@@ -66,6 +66,15 @@ impl Balancer {
         self.round_trips
             .look(connections.map(|(id, connection)| (node_number(id), connection.rtt().as_secs_f64())));
         self.meter.look(now, &subjects);
+        let guests = context.programs.families.guests();
+        self.peers = guests
+            .filter_map(|family| {
+                Some((
+                    family.status.process,
+                    peers(context, &family.partners, self.meter.get(&family.status.process)?),
+                ))
+            })
+            .collect();
         self.own_load.measure(now, self.meter.demand());
         self.settle(context);
         self.history.keep(now);
@@ -111,6 +120,16 @@ impl Balancer {
         let load = self.own_load.load(node_number(context.me.id), self.meter.demand(), context.sample)?;
         Some(load.with_doors(self.doors(context)))
     }
+}
+
+fn peers(context: &Context<'_>, partners: &[(String, f64)], appetite: &Appetite) -> Vec<Peer> {
+    let peer = |(name, per_s): &(String, f64)| {
+        let id = if *name == context.me.name { context.me.id } else { context.peers.id_of(name).ok()? };
+        Some(Peer { node: node_number(id), messages_per_cpu_s: appetite.per_cpu_s(*per_s) })
+    };
+    let mut peers: Vec<Peer> = partners.iter().filter_map(peer).collect();
+    peers.sort_by(|one, other| other.messages_per_cpu_s.total_cmp(&one.messages_per_cpu_s));
+    peers
 }
 
 /// Looks come earlier or later by up to this part of their distance, so that nodes do not look together.

@@ -36,7 +36,11 @@ impl Appetite {
 
     /// Calls that are forwarded home, or would be, per CPU-second.
     pub(super) fn calls_per_cpu_s(&self) -> f64 {
-        self.calls_per_s / self.busy.max(BUSY_MIN)
+        self.per_cpu_s(self.calls_per_s)
+    }
+
+    pub(super) fn per_cpu_s(&self, per_s: f64) -> f64 {
+        per_s / self.busy.max(BUSY_MIN)
     }
 }
 

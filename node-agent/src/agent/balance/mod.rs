@@ -124,6 +124,8 @@ pub(super) struct Balancer {
     brake: Brake,
     desk: Desk,
     arrivals: BTreeMap<ProcessId, Arrival>,
+    /// Whom each guest talks to by direct ways, the busiest first. All else goes through its home, and counts as calls.
+    peers: BTreeMap<ProcessId, Vec<policy::balance::Peer>>,
     inquiries: BTreeMap<ProcessId, Inquiry>,
     eviction: Option<(Cause, Eviction)>,
     /// Whether guests were told to leave the processors to others.
@@ -183,6 +185,7 @@ impl Balancer {
             brake: Brake::default(),
             desk: Desk::default(),
             arrivals: BTreeMap::new(),
+            peers: BTreeMap::new(),
             inquiries: BTreeMap::new(),
             eviction: None,
             guests_yield: None,

@@ -130,7 +130,7 @@ impl Balancer {
                 mem_mib: appetite.mem_mib,
                 dirty_mib_s: residents.get(process).map_or(0.0, |resident| resident.dirty_mib_s),
                 calls_per_cpu_s: appetite.calls_per_cpu_s(),
-                peers: Vec::new(),
+                peers: self.peers.get(process).cloned().unwrap_or_default(),
             })
             .collect()
     }

@@ -72,7 +72,18 @@ pub(in crate::agent) fn is_served(socket: &Path) -> bool {
 /// # Errors
 /// [`WardenError::Gone`] if nobody listens any more; others if it is there but gives no status in time.
 pub(in crate::agent) async fn status(socket: &Path) -> Result<WardenStatus, WardenError> {
-    ask(socket, &ToWarden::Status).await
+    match ask(socket, &ToWarden::Status).await? {
+        FromWarden::Status(status) => Ok(status),
+        _ => Err(WardenError::Nonsense),
+    }
+}
+
+/// Asks a guest warden with which nodes its family has direct ways; none if it does not say.
+pub(in crate::agent) async fn partners(socket: &Path) -> Vec<(String, f64)> {
+    match ask(socket, &ToWarden::Partners).await {
+        Ok(FromWarden::Partners(partners)) => partners,
+        _ => Vec::new(),
+    }
 }
 
 /// Tells a warden of something that happened elsewhere.
@@ -83,7 +94,7 @@ pub(in crate::agent) async fn tell(socket: &Path, word: &ToWarden) -> Result<(),
     ask(socket, word).await.map(drop)
 }
 
-async fn ask(socket: &Path, question: &ToWarden) -> Result<WardenStatus, WardenError> {
+async fn ask(socket: &Path, question: &ToWarden) -> Result<FromWarden, WardenError> {
     let exchange = async {
         let mut conversation = match Conversation::connect(socket).await {
             Ok(conversation) => conversation,
@@ -92,10 +103,7 @@ async fn ask(socket: &Path, question: &ToWarden) -> Result<WardenStatus, WardenE
             Err(error) => return Err(WardenError::Connect(error)),
         };
         conversation.tell(question).await?;
-        match conversation.hear().await? {
-            FromWarden::Status(status) => Ok(status),
-            _ => Err(WardenError::Nonsense),
-        }
+        conversation.hear().await
     };
     timeout_at(Instant::now() + STATUS_MAX, exchange).await.unwrap_or(Err(WardenError::Late))
 }

@@ -49,6 +49,11 @@ impl Agent {
                 tokio::spawn(async move { reply.send(PeerResponse::Ends(ends.await)) });
                 return;
             }
+            PeerRequest::LentEnds => {
+                let inodes = self.lent_ends();
+                tokio::spawn(async move { reply.send(PeerResponse::LentEnds(inodes.await)) });
+                return;
+            }
             PeerRequest::WardenGone { process, key } => {
                 self.on_peer_warden_gone(id, process, key);
                 PeerResponse::Noted

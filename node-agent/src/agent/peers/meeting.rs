@@ -11,7 +11,7 @@ use tui::model::EventLevel;
 
 use super::passage::ECHOES;
 use super::{DialError, Peer, REMOVED, ask, facts};
-use crate::agent::flows::TELLS_ENDS;
+use crate::agent::flows::{TELLS_ENDS, TELLS_LENT_ENDS};
 use crate::agent::identity::Presence;
 use crate::agent::jobs::Jobs;
 use crate::agent::log::About;
@@ -82,6 +82,7 @@ impl Agent {
             .with(ECHOES, &true)
             .with(HAS_PORTS, &true)
             .with(TELLS_ENDS, &true)
+            .with(TELLS_LENT_ENDS, &true)
     }
 
     pub(in crate::agent) fn on_hello(&mut self, id: NodeId, hello: Hello) {

@@ -19,6 +19,8 @@ pub(in crate::agent) struct Family {
     pub(in crate::agent) calls_per_s: f32,
     /// Their payload per second.
     pub(in crate::agent) call_bytes_per_s: f32,
+    /// Of a guest: the nodes at the other ends of its direct ways, with the round trips in a second.
+    pub(in crate::agent) partners: Vec<(String, f64)>,
     asked_at: Instant,
 }
 
@@ -27,7 +29,13 @@ impl Families {
     pub(in crate::agent) fn update(&mut self, socket: &Path, status: WardenStatus, now: Instant) -> bool {
         let known = self.0.get_mut(socket).filter(|family| family.status.pid == status.pid);
         let Some(family) = known else {
-            let family = Family { status, calls_per_s: 0.0, call_bytes_per_s: 0.0, asked_at: now };
+            let family = Family {
+                status,
+                calls_per_s: 0.0,
+                call_bytes_per_s: 0.0,
+                partners: Vec::new(),
+                asked_at: now,
+            };
             self.0.insert(socket.to_owned(), family);
             return true;
         };
@@ -73,6 +81,12 @@ impl Families {
         let all = self.0.values_mut().map(|family| &mut family.status);
         for status in all.filter(|status| status.role == WardenRole::Home && status.process.pid == first) {
             (status.at, status.moving) = (status.home_name.clone(), false);
+        }
+    }
+
+    pub(in crate::agent) fn set_partners(&mut self, socket: &Path, partners: Vec<(String, f64)>) {
+        if let Some(family) = self.0.get_mut(socket) {
+            family.partners = partners;
         }
     }
 

@@ -57,8 +57,13 @@ impl Agent {
             let events = self.events.clone();
             tokio::spawn(async move {
                 let status = nursery::status(&socket).await;
+                let is_guest = status.as_ref().is_ok_and(|status| status.role == WardenRole::Guest);
                 // Without an agent there is nobody to tell.
-                let _ = events.send(Event::WardenAnswered { socket, status }).await;
+                let _ = events.send(Event::WardenAnswered { socket: socket.clone(), status }).await;
+                if is_guest {
+                    let round_trips_per_s = nursery::partners(&socket).await;
+                    let _ = events.send(Event::Partners { socket, round_trips_per_s }).await;
+                }
             });
         }
     }

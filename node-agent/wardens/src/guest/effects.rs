@@ -13,6 +13,7 @@ use crate::memory::Fetch;
 
 impl GuestWarden {
     pub(super) fn effects(&mut self) {
+        self.tend_ways();
         let Stage::Living(family) = &mut self.stage else { return };
         let mut effects = Vec::new();
         while let Some(effect) = family.guest.take() {
@@ -32,6 +33,7 @@ impl GuestWarden {
                 Effect::ComeHome { what } => {
                     self.control.send(ToHome::ComeHome { what: what.into() }, Bytes::new());
                 }
+                Effect::Wish(descriptor) => self.control.send(ToHome::Wish(descriptor), Bytes::new()),
                 Effect::Silent { tid } => self.hang_up(tid),
                 Effect::Gone { .. } => {}
             }

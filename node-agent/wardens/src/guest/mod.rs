@@ -10,6 +10,7 @@ mod obey;
 mod shared;
 mod start;
 mod status;
+mod ways;
 
 pub(super) use start::run;
 
@@ -70,6 +71,7 @@ enum Event {
     Asked(Asked),
     /// Home was not heard of for a while, or is again.
     Contact,
+    Way(ways::WayEvent),
 }
 
 /// Whose memory has come.
@@ -153,6 +155,7 @@ struct GuestWarden {
     /// Processes of it that were killed for want of memory, as home was told.
     memory_kills: u64,
     alert: Alert,
+    partners: ways::Partners,
     /// The frozen family, while its memory is on the way; with the number of the transfer.
     sending: Option<(Ask, u64, FamilyImage)>,
     /// Mappings to be made, in order; the first one may have to wait for the end of a former body.
@@ -197,11 +200,8 @@ impl GuestWarden {
             let Some(event) = event else { return Ok(()) };
             match event {
                 Event::Children => self.reap(),
-                Event::Notified(notification) => {
-                    if let Some(guest) = self.guest() {
-                        guest.notified(notification);
-                    }
-                }
+                Event::Notified(notification) => self.answer_calls(notification),
+                Event::Way(event) => self.on_way(event),
                 Event::Fault(pid) => {
                     if let Some(guest) = self.guest() {
                         guest.serve(pid);

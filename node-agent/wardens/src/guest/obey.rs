@@ -71,6 +71,11 @@ impl GuestWarden {
                 self.terms = facts::terms(&home);
                 self.control.send(ToHome::Facts(facts::own()), Bytes::new());
             }
+            ToGuest::Way(way, order) => {
+                if let Some(guest) = self.guest() {
+                    guest.ways().order(way, order);
+                }
+            }
             ToGuest::Supplements(told) => self.supplements = told,
             ToGuest::Release(numbers) => self.release_shared(numbers),
             ToGuest::ReadShared { memory, from } => self.read_shared(memory, from),
@@ -165,6 +170,7 @@ impl GuestWarden {
             | ToGuest::NewProgram { .. }
             | ToGuest::End { .. }
             | ToGuest::Here
+            | ToGuest::Way(..)
             | ToGuest::Release(_)
             | ToGuest::ReadShared { .. }
             | ToGuest::Supplements(_)

@@ -16,6 +16,7 @@ use transport::identity::WardenKey;
 
 use super::lease::{LEASE_MAX, UNHEARD, leave_word};
 use super::obey::Words;
+use super::ways::Partners;
 use super::{Event, GuestWarden, Stage, lines};
 use crate::backlog::Backlog;
 use crate::common::{for_calls, listen};
@@ -90,10 +91,12 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
         groups: Groups::default(),
         memory_kills: 0,
         alert: Alert::default(),
+        partners: Partners::default(),
         sending: None,
         orders: VecDeque::new(),
         given_up: VecDeque::new(),
     };
+
     let ended = warden.serve(inbox).await;
     if ended.as_ref().is_err_and(|reason| reason == UNHEARD) {
         // Home may not hear of it from here, but this node's agent may reach its agent.

@@ -1,11 +1,14 @@
 //! What the guest's agent is told.
 
+use std::collections::BTreeMap;
+use std::time::Instant;
+
 use super::{GuestWarden, Stage};
 use crate::common::Asked;
 use crate::control::{FromWarden, ProcessStatus, ToWarden, WardenRole, WardenStatus};
 
 impl GuestWarden {
-    pub(super) fn answer(&self, asked: &Asked) {
+    pub(super) fn answer(&mut self, asked: &Asked) {
         let answer = match &asked.question {
             ToWarden::NodeAt { node, ip } => {
                 if *node == self.home_name {
@@ -16,6 +19,7 @@ impl GuestWarden {
             ToWarden::Status | ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. } => {
                 FromWarden::Status(self.status())
             }
+            ToWarden::Partners => FromWarden::Partners(self.round_trips_per_s()),
             _ => FromWarden::Failed { reason: "only a home warden moves a family".into(), goes_on: true },
         };
         // An agent that has hung up does not want to know.
@@ -31,6 +35,20 @@ impl GuestWarden {
             }
             _ => None,
         }
+    }
+
+    fn round_trips_per_s(&mut self) -> Vec<(String, f64)> {
+        let elapsed_s = self
+            .partners
+            .asked_at
+            .replace(Instant::now())
+            .map_or(1.0, |at| at.elapsed().as_secs_f64().max(0.1));
+        let mut by_node = BTreeMap::new();
+        for (node, round_trips) in self.guest().into_iter().flat_map(|guest| guest.ways().take_round_trips())
+        {
+            *by_node.entry(node).or_default() += round_trips / elapsed_s;
+        }
+        by_node.into_iter().collect()
     }
 
     fn status(&self) -> WardenStatus {

@@ -20,6 +20,7 @@ impl ToGuest {
             ToGuest::NewProgram { .. }
             | ToGuest::End { .. }
             | ToGuest::Here
+            | ToGuest::Way(..)
             | ToGuest::Release(_)
             | ToGuest::ReadShared { .. }
             | ToGuest::Supplements(_)
@@ -35,6 +36,7 @@ impl ToGuest {
             ToGuest::NewProgram { .. } => "new program",
             ToGuest::End { .. } => "end",
             ToGuest::Here => "here",
+            ToGuest::Way(..) => "way",
             ToGuest::Clocks { .. } => "clocks",
             ToGuest::Facts(_) => "facts",
             ToGuest::Release(_) => "release",
@@ -57,6 +59,8 @@ impl ToHome {
             ToHome::AreYouThere => "are you there",
             ToHome::OutOfMemory => "out of memory",
             ToHome::Facts(_) => "facts",
+            ToHome::Wish(_) => "wish",
+            ToHome::Way(..) => "way",
             ToHome::Released(_) => "released",
             ToHome::Shared(_) => "shared",
             ToHome::Supplements(_) => "supplements",
@@ -82,6 +86,8 @@ impl ToHome {
             | ToHome::AskClocks(_)
             | ToHome::AreYouThere
             | ToHome::OutOfMemory
+            | ToHome::Wish(_)
+            | ToHome::Way(..)
             | ToHome::Released(_)
             | ToHome::Shared(_)
             | ToHome::Supplements(_)

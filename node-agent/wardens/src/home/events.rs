@@ -10,6 +10,7 @@ use transport::text::Text;
 
 use super::HomeWarden;
 use super::lines::Line;
+use super::ways::WayEvent;
 use crate::backlog::Load;
 use crate::bulk::Order;
 use crate::clocks::Clocks;
@@ -44,6 +45,7 @@ pub(super) enum Event {
     Opening,
     /// The family still needs home for this, since its last return failed.
     Summons(Text),
+    Way(WayEvent),
 }
 
 impl HomeWarden {
@@ -72,7 +74,11 @@ impl HomeWarden {
             }
             Event::Control(number, Some((ToHome::ComeHome { what }, _load))) => self.summoned(number, what),
             Event::Control(number, Some((message, _load))) => self.on_word(number, message),
-            Event::Control(number, None) => self.decide(HomeEvent::Gone(Incarnation(number))),
+            Event::Control(number, None) => {
+                self.lose_ways_at(number);
+                self.decide(HomeEvent::Gone(Incarnation(number)));
+            }
+            Event::Way(event) => self.on_way(event),
             Event::Contact(number, contact) => self.contact(number, contact),
             Event::Memory(order) => self.lay_out(order),
             Event::Writer => self.is_written_to(),
@@ -90,6 +96,8 @@ impl HomeWarden {
     fn on_word(&mut self, number: u64, message: ToHome) {
         match message {
             ToHome::Refused(counts) => self.refused.update(number, counts),
+            ToHome::Wish(descriptor) => self.on_wish(descriptor),
+            ToHome::Way(way, report) => self.on_report(number, way, report),
             ToHome::OutOfMemory => self.out_of_memory(number),
             ToHome::Facts(facts) => {
                 tracing::debug!(number, version = facts::version(&facts), "a guest warden");
@@ -152,7 +160,11 @@ impl HomeWarden {
             ToWarden::PeerGone { key } => self.lose(*key),
             ToWarden::NodeGone { node } => self.lose_node(node),
             ToWarden::NodeAt { node, ip } => self.node_is_at(node, *ip),
-            ToWarden::Status | ToWarden::Prepare | ToWarden::Move { .. } | ToWarden::Recall => {}
+            ToWarden::Status
+            | ToWarden::Partners
+            | ToWarden::Prepare
+            | ToWarden::Move { .. }
+            | ToWarden::Recall => {}
         }
         FromWarden::Status(self.status())
     }

@@ -154,7 +154,7 @@ impl HomeWarden {
             // The next guest asks again, and is answered from the last reply and told the signals.
             None if matches!(
                 message,
-                ToBody::Return { .. } | ToBody::ComeHome { .. } | ToBody::Signal { .. }
+                ToBody::Return { .. } | ToBody::ComeHome { .. } | ToBody::Signal { .. } | ToBody::Fold(_)
             ) => {}
             // It is stopped or goes on: only the last word of that counts.
             None => drop(self.lines.early.to_body.insert(tid, message)),
@@ -167,6 +167,9 @@ impl HomeWarden {
             match effect {
                 Effect::Send { tid, message, tail } => {
                     self.call_bytes += tail.len() as u64;
+                    for way in self.folding_ways() {
+                        self.tell_thread(tid, ToBody::Fold(way), Bytes::new());
+                    }
                     self.tell_thread(tid, message, tail);
                 }
                 Effect::Exec { pid, task } => {
@@ -176,6 +179,7 @@ impl HomeWarden {
                     self.lines.begin_program(pid);
                     self.programs.add(pid, task);
                 }
+                Effect::Opened(descriptor) => self.opened(descriptor),
                 Effect::Mapped { pid } => self.keep_new_files(pid),
                 Effect::Silent { tid } => {
                     self.hang_up(tid);

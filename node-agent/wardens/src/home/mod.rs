@@ -22,6 +22,7 @@ mod shared;
 mod state;
 mod steps;
 mod summons;
+mod ways;
 
 use std::collections::{HashMap, VecDeque};
 use std::future::pending;
@@ -111,6 +112,7 @@ struct HomeWarden {
     /// What they share, until they are deputies.
     shared: SharedMemory,
     openings: Openings,
+    loans: ways::Loans,
     /// What the program that is away uses at most of a processor, if it was started so.
     level: Option<Level>,
     /// What the program that leaves may do here while it is away, if that is less than its user may.
@@ -179,6 +181,7 @@ pub(super) async fn run(pid: u32, settings: &Settings) -> Result<(), String> {
         sharers: Sharers::default(),
         shared: SharedMemory::default(),
         openings: Openings::default(),
+        loans: ways::Loans::default(),
         level: None,
         bounds: None,
         doze: None,
@@ -219,17 +222,25 @@ impl HomeWarden {
         })
         .map_err(describe)?;
         self.hear_of_writers()?;
+        if let Err(error) = self.prepare_ways() {
+            tracing::warn!(%error, "this family will have no direct ways");
+        }
         loop {
             match self.meanwhile(pending(), HomeWarden::turn).await {
                 Ok(Turn::Programs) => self.send_programs().await,
                 Ok(Turn::ComeHome) => self.follow_summons().await,
-                Ok(Turn::EndFamily) => return Err(self.end_family().await),
+                Ok(Turn::EndFamily) => {
+                    let reason = self.end_family().await;
+                    self.end_ways().await;
+                    return Err(reason);
+                }
                 Ok(Turn::Answer) => {
                     if let Some(asked) = self.waiting.pop_front() {
                         self.answer(asked).await;
                     }
                 }
                 Ok(Turn::Leave) => {
+                    self.end_ways().await;
                     if let Some(number) = self.present().map(|guest| guest.number) {
                         self.fetch_outliving(number).await;
                         self.dismiss(number, self.residence().promised());

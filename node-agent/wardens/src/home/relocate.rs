@@ -53,13 +53,7 @@ impl HomeWarden {
         let _hurry = Hurry::begin();
         self.under_way = Some(Move::begin(self.residence().seat(), self.next_transfer()));
         let node = to.as_ref().map_or(self.settings.node_name.clone(), |(node, _)| (*node).to_owned());
-        let moved = match to {
-            None => self.carry_out(Seat::Home).await,
-            Some((node, accept)) => match self.dial(node, accept).await {
-                Ok(seat) => self.carry_out(seat).await,
-                Err(reason) => Err(reason),
-            },
-        };
+        let moved = self.go_to(to).await;
         // Those that were not dismissed are gone.
         self.guests.forget_others(self.present().map(|guest| guest.number));
         let done = self.under_way.take();
@@ -68,6 +62,15 @@ impl HomeWarden {
         let Move { started, stopped, over, sent, .. } = done.ok_or(NOTHING)?;
         let (stopped, over) = (stopped.unwrap_or(started), over.unwrap_or(started));
         Ok(self.report(&node, started, over - stopped, sent))
+    }
+
+    async fn go_to(&mut self, to: Option<(&str, Accept)>) -> Result<(), String> {
+        self.fold_ways().await?;
+        let seat = match to {
+            None => Seat::Home,
+            Some((node, accept)) => self.dial(node, accept).await?,
+        };
+        self.carry_out(seat).await
     }
 
     async fn carry_out(&mut self, to: Seat) -> Result<(), String> {

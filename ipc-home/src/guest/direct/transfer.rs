@@ -1,0 +1,194 @@
+//! Reads and writes on a way. No error but EAGAIN is made here: whatever is unusual is left to home's kernel.
+
+use libc::{MSG_CMSG_CLOEXEC, MSG_DONTWAIT, MSG_NOSIGNAL, MSG_PEEK, MSG_TRUNC};
+
+use super::usage::{descriptor, words};
+use super::{Outcome, Progress};
+use crate::guest::low_i32;
+use crate::guest::memory::View;
+use crate::syscall::marshal::vector::{self, Segment};
+use crate::syscall::marshal::{Fault, Memory};
+use crate::ways::protocol::WayId;
+use crate::ways::queue::Capacity;
+use crate::ways::{Phase, Ways};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Direction {
+    In,
+    Out,
+}
+
+pub(super) fn direction(nr: u32) -> Option<Direction> {
+    match i64::from(nr) {
+        libc::SYS_read | libc::SYS_readv | libc::SYS_recvfrom | libc::SYS_recvmsg => Some(Direction::In),
+        libc::SYS_write | libc::SYS_writev | libc::SYS_sendto | libc::SYS_sendmsg => Some(Direction::Out),
+        _ => None,
+    }
+}
+
+/// The arguments of any of these calls.
+pub(super) struct Buffers {
+    segments: Vec<Segment>,
+    /// None for the calls that pipes have, too.
+    flags: Option<i32>,
+    /// The `msghdr` of a `recvmsg`, and its room for the sender's address.
+    header: Option<(u64, Segment)>,
+}
+
+impl Buffers {
+    pub(super) fn of((nr, args): (u32, &[u64; 6]), memory: &impl Memory) -> Option<Buffers> {
+        let plain = || vec![Segment { addr: args[1], len: args[2] }];
+        let (segments, flags, header) = match i64::from(nr) {
+            libc::SYS_read | libc::SYS_write => (plain(), None, None),
+            libc::SYS_readv | libc::SYS_writev => (vector::read(memory, args[1], args[2]).ok()?, None, None),
+            libc::SYS_recvfrom | libc::SYS_sendto if args[4] == 0 => (plain(), Some(args[3]), None),
+            nr @ (libc::SYS_recvmsg | libc::SYS_sendmsg) => {
+                let [name, name_bytes, entries, count, _, control_bytes, _] = words(memory, args[1])?;
+                if nr == libc::SYS_sendmsg && (name != 0 || control_bytes != 0) {
+                    return None;
+                }
+                let name = Segment { addr: name, len: u64::try_from(low_i32(name_bytes)).ok()? };
+                (vector::read(memory, entries, count).ok()?, Some(args[2]), Some((args[1], name)))
+            }
+            _ => return None,
+        };
+        Some(Buffers { segments, flags: flags.map(low_i32), header })
+    }
+
+    pub(super) fn total(&self) -> u64 {
+        vector::total(&self.segments)
+    }
+
+    fn has(&self, flag: i32) -> bool {
+        self.flags.is_some_and(|flags| flags & flag != 0)
+    }
+
+    /// The pieces of so many bytes behind the first `skip`: where each lies in the body, and among these bytes.
+    fn pieces(&self, skip: u64, bytes: usize) -> impl Iterator<Item = (u64, std::ops::Range<usize>)> {
+        vector::cut(&self.segments, skip, bytes as u64).into_iter().scan(0, |end, Segment { addr, len }| {
+            let start = std::mem::replace(end, *end + size(len));
+            Some((addr, start..*end))
+        })
+    }
+}
+
+pub(super) struct Transfer {
+    pub(super) way: WayId,
+    direction: Direction,
+    buffers: Buffers,
+    blocks: bool,
+}
+
+impl Transfer {
+    pub(super) fn of(
+        ways: &Ways,
+        pid: u32,
+        (nr, args): (u32, &[u64; 6]),
+        memory: &impl Memory,
+    ) -> Option<Transfer> {
+        let (direction, descriptor) = (direction(nr)?, descriptor(pid, args[0]));
+        let (id, way) = ways.of(descriptor)?;
+        let buffers = Buffers::of((nr, args), memory)?;
+        let capacity = if direction == Direction::In { way.end.inbound } else { way.end.outbound };
+        let (flags, bytes_max) = match (capacity, direction) {
+            (Capacity::Pipe(_), _) if buffers.flags.is_none() => (0, BYTES_MAX),
+            (Capacity::None | Capacity::Pipe(_), _) => return None,
+            (Capacity::Stream(_), Direction::In) => (MSG_PEEK | MSG_CMSG_CLOEXEC, BYTES_MAX),
+            (Capacity::Packets(_), Direction::In) => (MSG_PEEK | MSG_CMSG_CLOEXEC | MSG_TRUNC, BYTES_MAX),
+            (Capacity::Stream(_), Direction::Out) => (0, BYTES_MAX),
+            (Capacity::Packets(size), Direction::Out) => (0, size as u64 / 2),
+        };
+        let is_usual = !buffers.has(!(flags | MSG_DONTWAIT | MSG_NOSIGNAL))
+            && (1..=bytes_max).contains(&buffers.total());
+        let blocks = way.blocks(descriptor) && !buffers.has(MSG_DONTWAIT);
+        is_usual.then_some(Transfer { way: id, direction, buffers, blocks })
+    }
+
+    /// `moved` counts the bytes of a write that are behind it.
+    pub(super) fn attempt(
+        &self,
+        ways: &mut Ways,
+        view: &View<'_>,
+        moved: &mut u64,
+        progress: &mut Progress,
+    ) -> Outcome {
+        let tried = match (ways.get(self.way).map(|way| way.phase), self.direction) {
+            (Some(Phase::Open), Direction::In) => self.read(ways, view),
+            (Some(Phase::Open), Direction::Out) => self.write(ways, view, moved, progress),
+            (Some(Phase::Stalled), _) => Ok(self.stuck(*moved)),
+            _ => Ok(Outcome::Pending),
+        };
+        tried.unwrap_or_else(|_| Outcome::Home(vec![self.way]))
+    }
+
+    fn stuck(&self, moved: u64) -> Outcome {
+        match moved {
+            _ if self.blocks => Outcome::Sleeps(None),
+            0 => Outcome::Done(-i64::from(libc::EAGAIN)),
+            _ => Outcome::Done(moved.cast_signed()),
+        }
+    }
+
+    fn read(&self, ways: &mut Ways, view: &View<'_>) -> Result<Outcome, Fault> {
+        let Some((way, front)) = ways.get(self.way).and_then(|way| Some((way, way.inbound.front()?))) else {
+            return Ok(self.stuck(0));
+        };
+        let bytes = front.len().min(size(self.buffers.total()));
+        self.buffers.pieces(0, bytes).try_for_each(|(addr, piece)| view.store(addr, &front[piece]))?;
+        if let Some((header, name)) = self.buffers.header {
+            if name.addr != 0 {
+                let sender = &way.end.sender;
+                view.store(name.addr, &sender[..sender.len().min(size(name.len))])?;
+                view.store(header + NAME_BYTES_AT, &sender.len().to_le_bytes()[..4])?;
+            }
+            let is_cut = bytes < front.len() && matches!(way.end.inbound, Capacity::Packets(_));
+            let flags =
+                self.buffers.flags.unwrap_or(0) & MSG_CMSG_CLOEXEC | if is_cut { MSG_TRUNC } else { 0 };
+            view.store(header + CONTROL_BYTES_AT, &[&[0; 8][..], &flags.to_le_bytes()].concat())?;
+        }
+        let result = if self.buffers.has(MSG_TRUNC) { front.len() } else { bytes };
+        if !self.buffers.has(MSG_PEEK) {
+            ways.consume(self.way, bytes);
+        }
+        Ok(Outcome::Done((result as u64).cast_signed()))
+    }
+
+    fn write(
+        &self,
+        ways: &mut Ways,
+        view: &View<'_>,
+        moved: &mut u64,
+        progress: &mut Progress,
+    ) -> Result<Outcome, Fault> {
+        let Some(way) = ways.get(self.way) else { return Ok(Outcome::Pending) };
+        let wanted = size(self.buffers.total().saturating_sub(*moved));
+        let (key, taken) = (way.partner.key, way.outbound.takes(wanted));
+        if taken < wanted && !self.blocks && !way.outbound.unread().is_empty() {
+            progress.probes.get_or_insert_with(|| vec![ways.probe(key)]);
+        }
+        progress.barrier.get_or_insert_with(|| ways.barrier(Some(key)));
+        if !progress.barrier.iter().chain(&progress.probes).all(|probes| ways.are_answered(probes)) {
+            return Ok(Outcome::Pending);
+        }
+        if taken > 0 {
+            let mut bytes = vec![0; taken];
+            self.buffers
+                .pieces(*moved, taken)
+                .try_for_each(|(addr, piece)| view.read(addr, &mut bytes[piece]))?;
+            ways.write(self.way, bytes);
+            *moved += taken as u64;
+        }
+        Ok(if taken == wanted { Outcome::Done(moved.cast_signed()) } else { self.stuck(*moved) })
+    }
+}
+
+fn size(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+/// Of one call; from 2 GiB on the kernel shortens it.
+const BYTES_MAX: u64 = 1 << 30;
+
+// In a `msghdr`; its flags follow the second.
+const NAME_BYTES_AT: u64 = 8;
+const CONTROL_BYTES_AT: u64 = 40;

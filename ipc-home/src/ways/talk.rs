@@ -1,0 +1,89 @@
+//! The home wardens of a way talk over a Unix connection of its own, whose end tells of a death. Where the other end has
+//! another home, the relay of ports stands in for its warden.
+
+use std::io;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::SocketAddr;
+
+use migration::procfs;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::mpsc;
+use tokio::task::spawn_local;
+use transport::NodeId;
+use transport::frame::{Reader, Writer};
+
+use super::protocol::Word;
+
+/// The process that traces one, as a home warden does its deputies.
+#[must_use]
+pub fn tracer(pid: u32) -> Option<u32> {
+    procfs::status_value(&pid.to_string(), "TracerPid").ok()?.parse().ok().filter(|tracer| *tracer != 0)
+}
+
+/// Whether a process looks like a relay; only a [call] tells for sure.
+#[must_use]
+pub fn is_relay(pid: u32) -> bool {
+    procfs::text(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.split('\0').nth(1) == Some(RELAY_VERB))
+}
+
+/// Hands over each warden that calls, with its pid.
+///
+/// # Errors
+/// The kernel's.
+pub fn listen(node: NodeId, called: impl Fn(UnixStream, u32) + 'static) -> io::Result<()> {
+    let address = SocketAddr::from_abstract_name(name(node, std::process::id()))?;
+    let listener = std::os::unix::net::UnixListener::bind_addr(&address)?;
+    listener.set_nonblocking(true)?;
+    let listener = UnixListener::from_std(listener)?;
+    spawn_local(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            if let Some(pid) = warden_at(&stream) {
+                called(stream, pid);
+            }
+        }
+    });
+    Ok(())
+}
+
+/// `None` if this process is no home warden, or one that knows no ways.
+#[must_use]
+pub fn call(node: NodeId, pid: u32) -> Option<UnixStream> {
+    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+    let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None).ok()?;
+    rustix::net::connect(&socket, &SocketAddrUnix::new_abstract_name(name(node, pid).as_bytes()).ok()?)
+        .ok()?;
+    UnixStream::from_std(socket.into()).ok().filter(|stream| warden_at(stream) == Some(pid))
+}
+
+/// Tells each word that comes, and then the end; hangs up when the result is dropped.
+pub fn converse(stream: UnixStream, heard: impl Fn(Option<Word>) + 'static) -> mpsc::UnboundedSender<Word> {
+    let ((reader, writer), (say, mut said)) = (stream.into_split(), mpsc::unbounded_channel());
+    spawn_local(async move {
+        let mut reader = Reader::new(reader);
+        while let Ok(Some((word, _))) = reader.recv().await {
+            heard(Some(word));
+        }
+        heard(None);
+    });
+    spawn_local(async move {
+        let mut writer = Writer::new(writer);
+        while let Some(word) = said.recv().await
+            && writer.send(&word, &[]).await.is_ok()
+        {}
+    });
+    say
+}
+
+/// An abstract name leaves nothing behind, but anybody can call it or take it.
+fn warden_at(stream: &UnixStream) -> Option<u32> {
+    let peer = stream.peer_cred().ok().filter(|peer| peer.uid() == rustix::process::geteuid().as_raw())?;
+    u32::try_from(peer.pid()?).ok()
+}
+
+fn name(node: NodeId, pid: u32) -> String {
+    format!("homing-ways-1-{pid}-{node}")
+}
+
+/// The hidden verb of the `homing` command that runs a relay.
+pub const RELAY_VERB: &str = "relay";

@@ -1,0 +1,165 @@
+//! One end of a way at its guest.
+
+use std::time::{Duration, Instant};
+
+use super::protocol::{Content, Descriptor, End, Note, Partner, Report, Watch};
+use super::queue::{Capacity, Queue};
+
+/// How far it is. Calls wait in each phase that does not say otherwise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Phase {
+    /// The guests have yet to meet; calls go home.
+    Linking,
+    /// Calls that are at home are taken back.
+    Recalling,
+    /// Home's content is to come.
+    Held,
+    /// The other end has not got its content yet.
+    Filled,
+    /// Calls are answered here.
+    Open,
+    /// Home has the rest.
+    Folding,
+    /// For so long that the other guest may be out of reach. The end is neither readable nor writable, so that a server goes on
+    /// with its other clients.
+    Stalled,
+}
+
+#[derive(Debug)]
+pub(crate) struct Way {
+    pub(crate) end: End,
+    pub(crate) partner: Partner,
+    pub(crate) phase: Phase,
+    pub(crate) inbound: Queue,
+    pub(crate) outbound: Queue,
+    pub(crate) watches: Vec<Watch>,
+    pub(super) calls: u64,
+    /// What it would wait for: one for each reply, and one for as many bytes as the way holds.
+    pub(super) round_trips: f64,
+    has_asked: bool,
+    /// Bytes of it have come too late.
+    pub(super) was_missed: bool,
+    is_partner_open: bool,
+    /// The charge of what was read since the writer was last told.
+    untold: usize,
+    /// Its phase and calls, and since when they are so.
+    unchanged: Option<((Phase, u64), Instant)>,
+}
+
+impl Way {
+    pub(super) fn new(end: End, partner: Partner) -> Way {
+        Way {
+            inbound: Queue::new(end.inbound),
+            outbound: Queue::new(end.outbound),
+            end,
+            partner,
+            phase: Phase::Linking,
+            watches: Vec::new(),
+            calls: 0,
+            round_trips: 0.0,
+            has_asked: false,
+            was_missed: false,
+            is_partner_open: false,
+            untold: 0,
+            unchanged: None,
+        }
+    }
+
+    pub(super) fn fill(&mut self, content: Content) {
+        self.inbound.push(&content.inbound.bytes);
+        self.outbound.push(&content.outbound.bytes);
+        self.watches = content.watches;
+        self.phase = if self.is_partner_open { Phase::Open } else { Phase::Filled };
+    }
+
+    pub(super) fn partner_opens(&mut self) {
+        self.is_partner_open = true;
+        if self.phase == Phase::Filled {
+            self.phase = Phase::Open;
+        }
+    }
+
+    /// The word for home, the first time.
+    pub(super) fn fold(&mut self) -> Option<Report> {
+        if self.phase >= Phase::Folding {
+            return None;
+        }
+        let content = (self.phase >= Phase::Filled).then(|| Content {
+            inbound: self.inbound.stretch(),
+            outbound: self.outbound.stretch(),
+            watches: std::mem::take(&mut self.watches),
+        });
+        self.phase = Phase::Folding;
+        Some(Report::Rest { content, calls: self.calls })
+    }
+
+    /// What was written.
+    pub(super) fn keep(&mut self, bytes: &[u8]) {
+        self.outbound.push(bytes);
+        self.has_asked = true;
+        self.count(bytes.len(), self.end.outbound);
+    }
+
+    pub(super) fn consume(&mut self, bytes: usize) {
+        let before = self.inbound.charge();
+        self.inbound.consume(bytes);
+        self.untold += before - self.inbound.charge();
+        self.round_trips += f64::from(std::mem::take(&mut self.has_asked));
+        self.count(bytes, self.end.inbound);
+    }
+
+    fn count(&mut self, bytes: usize, capacity: Capacity) {
+        self.calls += 1;
+        self.round_trips += bytes as f64 / capacity.bytes_max() as f64;
+    }
+
+    /// Tells the writer what was read. Unless it asks, not while it takes the queue for nearly empty anyway.
+    pub(super) fn receipt(&mut self, is_asked: bool) -> Option<Note> {
+        let may_wait = self.untold + self.inbound.charge() >= NEARLY_EMPTY_BYTES;
+        (self.untold > 0 && (is_asked || may_wait)).then(|| {
+            self.untold = 0;
+            Note::Read(self.partner.way, self.inbound.at)
+        })
+    }
+
+    /// Whether nothing has happened for too long. An idle way would only tie two families together.
+    pub(super) fn is_overdue(&mut self, now: Instant) -> bool {
+        let present = (self.phase, self.calls);
+        self.unchanged.take_if(|(former, _)| *former != present);
+        let (_, since) = self.unchanged.get_or_insert((present, now));
+        now - *since >= if self.phase == Phase::Open { IDLE_MAX } else { STEP_MAX }
+    }
+
+    pub(crate) fn blocks(&self, descriptor: Descriptor) -> bool {
+        self.end.holders.contains(&(descriptor, true))
+    }
+
+    /// Those of the wanted events of `poll` that hold.
+    pub(crate) fn ready(&self, wanted: u16) -> u16 {
+        let readable = if self.inbound.front().is_some() { READABLE } else { 0 };
+        let writable = if self.outbound.is_writable() { self.writable() } else { 0 };
+        if self.phase == Phase::Open { (readable | writable) & wanted } else { 0 }
+    }
+
+    /// Whether one of them is missing for want of room.
+    pub(crate) fn lacks_room(&self, wanted: u16) -> bool {
+        self.phase == Phase::Open && wanted & self.writable() != 0 && !self.outbound.is_writable()
+    }
+
+    fn writable(&self) -> u16 {
+        match self.end.outbound {
+            Capacity::None => 0,
+            Capacity::Pipe(_) => WRITABLE,
+            Capacity::Stream(_) | Capacity::Packets(_) => WRITABLE | libc::POLLWRBAND.cast_unsigned(),
+        }
+    }
+}
+
+const READABLE: u16 = (libc::POLLIN | libc::POLLRDNORM).cast_unsigned();
+const WRITABLE: u16 = (libc::POLLOUT | libc::POLLWRNORM).cast_unsigned();
+
+/// With less than this, a queue of any usual capacity is writable.
+const NEARLY_EMPTY_BYTES: usize = 16 << 10;
+
+const IDLE_MAX: Duration = Duration::from_secs(5);
+const STEP_MAX: Duration = Duration::from_secs(2);

@@ -1,0 +1,40 @@
+//! Changing what another process's epoll(7) instance watches.
+
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
+use std::thread;
+
+use super::{Errno, check};
+
+/// Adds a file with these events and data, or removes it, as a process would that has it under `number`.
+///
+/// The kernel knows an entry by file and number, so the call is made by a thread with a descriptor table of its own.
+///
+/// # Errors
+/// The kernel's.
+pub fn control_as(
+    epoll: BorrowedFd<'_>,
+    file: BorrowedFd<'_>,
+    number: RawFd,
+    entry: Option<(u32, u64)>,
+) -> Result<(), Errno> {
+    let (mut epoll, file) = (epoll.as_raw_fd(), file.as_raw_fd());
+    let operation = if entry.is_some() { libc::EPOLL_CTL_ADD } else { libc::EPOLL_CTL_DEL };
+    let (events, data) = entry.unwrap_or_default();
+    let apart = move || {
+        // SAFETY: no memory is passed, and this thread owns no descriptor and shares none from here on.
+        check(unsafe { libc::unshare(libc::CLONE_FILES) }.into())?;
+        let mut event = libc::epoll_event { events, u64: data };
+        // SAFETY: only this thread's table is changed, and the kernel reads the live local.
+        unsafe {
+            if epoll == number {
+                epoll = libc::dup(epoll);
+            }
+            let done = check(libc::dup2(file, number).into())
+                .and_then(|_| check(libc::epoll_ctl(epoll, operation, number, &raw mut event).into()));
+            // A thread is joined before the kernel closes its descriptors.
+            libc::syscall(libc::SYS_close_range, 0, u32::MAX, 0);
+            done.map(drop)
+        }
+    };
+    thread::Builder::new().spawn(apart)?.join().unwrap_or(Err(Errno(libc::EIO)))
+}

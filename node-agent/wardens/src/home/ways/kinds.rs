@@ -1,0 +1,227 @@
+//! The kinds of objects that a way can stand for, and how their bytes are taken out and put back.
+
+use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
+
+use ipc_home::ways::queue::{Capacity, packet, packets};
+use machine::sockets::Open;
+use migration::sys::{fds, sockopt};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, ioctl_fionread};
+use rustix::net::sockopt::{
+    set_socket_send_buffer_size, set_socket_send_buffer_size_force, socket_send_buffer_size, socket_type,
+};
+use rustix::net::{
+    RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketType, UCred,
+    getpeername, recv, sendmsg,
+};
+use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
+use rustix::process::{Gid, Uid, getpid};
+
+/// Those for what an end reads and writes, if it has no state or option that a way lacks.
+pub(super) fn capacities(open: Open, file: &OwnedFd, other: &OwnedFd) -> Option<(Capacity, Capacity)> {
+    let both = match open {
+        Open::Pipe(_, false) => (Capacity::Pipe(fcntl_getpipe_size(file).ok()?), Capacity::None),
+        Open::Pipe(_, true) => (Capacity::None, Capacity::Pipe(fcntl_getpipe_size(file).ok()?)),
+        _ => (capacity(other)?, of_socket(file)?),
+    };
+    let mut polled = [PollFd::new(file, PollFlags::PRI | PollFlags::RDHUP)];
+    let is_whole = poll(&mut polled, Some(&Timespec::default())) == Ok(0);
+    (is_whole && both.0.is_usual() && both.1.is_usual()).then_some(both)
+}
+
+fn of_socket(socket: &OwnedFd) -> Option<Capacity> {
+    let has_default = |(option, default): &(i32, u32)| {
+        let mut value = [0; 16];
+        // Or this kernel has no such option.
+        sockopt::get(socket.as_fd(), *option, &mut value).is_err()
+            || u128::from_le_bytes(value) == u128::from(*default)
+    };
+    let is_plain = DEFAULTS.iter().all(has_default)
+        && sockopt::get(socket.as_fd(), libc::SO_GET_FILTER, &mut []) == Ok(0);
+    capacity(socket).filter(|_| is_plain)
+}
+
+fn capacity(socket: &OwnedFd) -> Option<Capacity> {
+    let size = socket_send_buffer_size(socket).ok().filter(|size| can_pour(*size))?;
+    match socket_type(socket).ok()? {
+        SocketType::STREAM => Some(Capacity::Stream(size)),
+        SocketType::SEQPACKET => Some(Capacity::Packets(size)),
+        _ => None,
+    }
+}
+
+/// That may need twice the buffer, and in a container root has limits, too.
+fn can_pour(size: usize) -> bool {
+    let Ok((trial, _peer)) = fds::socket_pair() else { return false };
+    resize(&trial, 2 * size).is_ok()
+        && socket_send_buffer_size(&trial) == Ok(2 * size)
+        && send_whole(&trial, &[0]).is_ok()
+}
+
+fn resize(socket: impl AsFd, size: usize) -> Result<(), Errno> {
+    // The kernel doubles what it is given.
+    set_socket_send_buffer_size_force(&socket, size / 2)
+        .or_else(|_| set_socket_send_buffer_size(&socket, size / 2))
+}
+
+/// The address that `recvmsg` gives with what this end receives.
+pub(super) fn sender(file: &OwnedFd) -> Vec<u8> {
+    let Some(peer) = getpeername(file).ok().flatten().and_then(|peer| SocketAddrUnix::try_from(peer).ok())
+    else {
+        return Vec::new();
+    };
+    let family = &libc::AF_UNIX.to_le_bytes()[..2];
+    match (peer.path_bytes(), peer.abstract_name()) {
+        (Some(path), _) => [family, path, &[0]].concat(),
+        (_, Some(name)) => [family, &[0], name].concat(),
+        _ => Vec::new(),
+    }
+}
+
+/// Takes out what is unread, as it stands in a queue. A pipe must be open without blocking.
+pub(super) fn drain(from: &OwnedFd, capacity: Capacity) -> Vec<u8> {
+    let mut buffer = vec![0; ioctl_fionread(from).map_or(0, |bytes| usize::try_from(bytes).unwrap_or(0))];
+    let mut receive =
+        || recv(from, &mut buffer[..], RecvFlags::DONTWAIT).map(|(bytes, _)| buffer[..bytes].to_vec());
+    let mut all = Vec::new();
+    match capacity {
+        Capacity::None => {}
+        Capacity::Pipe(_) => {
+            let bytes = rustix::io::read(from, &mut buffer[..]).unwrap_or(0);
+            all.extend_from_slice(&buffer[..bytes]);
+        }
+        Capacity::Stream(_) => {
+            while let Ok(bytes) = receive()
+                && !bytes.is_empty()
+            {
+                all.extend(bytes);
+            }
+        }
+        Capacity::Packets(_) => {
+            while all.len() < 2 * capacity.bytes_max()
+                && let Ok(bytes) = receive()
+            {
+                all.extend(packet(&bytes));
+            }
+        }
+    }
+    all
+}
+
+/// Puts such bytes back, by the other end.
+///
+/// # Errors
+/// The kernel's; a part of them is lost then.
+pub(super) fn pour(into: &OwnedFd, capacity: Capacity, mut bytes: &[u8]) -> io::Result<()> {
+    match capacity {
+        _ if bytes.is_empty() => Ok(()),
+        Capacity::None => Ok(()),
+        Capacity::Pipe(size) => loop {
+            match rustix::io::write(into, bytes) {
+                Ok(written) if written == bytes.len() => return Ok(()),
+                Ok(written) => bytes = &bytes[written..],
+                // An outsider has taken the room.
+                Err(Errno::AGAIN) if let present @ ..PIPE_BYTES_MAX = fcntl_getpipe_size(into)? => {
+                    fcntl_setpipe_size(into, present + size)?;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        },
+        Capacity::Stream(size) | Capacity::Packets(size) => {
+            let whole = |bytes| send_whole(into, bytes);
+            resize(into, 4 * size.max(capacity.charge(bytes)))?;
+            let sent = if let Capacity::Packets(_) = capacity {
+                packets(bytes).try_for_each(whole)
+            } else {
+                whole(bytes)
+            };
+            resize(into, size)?;
+            Ok(sent?)
+        }
+    }
+}
+
+/// In the name of nobody, as the kernel has it for what was sent before anybody asked for credentials. It must not pass for root's.
+fn send_whole(socket: &OwnedFd, bytes: &[u8]) -> Result<(), Errno> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmCredentials(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmCredentials(UCred {
+        pid: getpid(),
+        uid: Uid::from_raw(NOBODY),
+        gid: Gid::from_raw(NOBODY),
+    }));
+    let sent =
+        sendmsg(socket, &[IoSlice::new(bytes)], &mut control, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?;
+    if sent == bytes.len() { Ok(()) } else { Err(Errno::NOBUFS) }
+}
+
+const NOBODY: u32 = 65_534;
+const PIPE_BYTES_MAX: usize = 16 << 20;
+
+/// Options that change what a read or a write does.
+const DEFAULTS: [(i32, u32); 10] = [
+    (libc::SO_PASSCRED, 0),
+    (libc::SO_PASSSEC, 0),
+    (libc::SO_PASSPIDFD, 0),
+    (libc::SO_RCVTIMEO, 0),
+    (libc::SO_SNDTIMEO, 0),
+    (libc::SO_RCVLOWAT, 1),
+    (libc::SO_PEEK_OFF, u32::MAX),
+    (libc::SO_TIMESTAMP, 0),
+    (libc::SO_TIMESTAMPNS, 0),
+    (libc::SO_TIMESTAMPING, 0),
+];
+
+#[cfg(test)]
+mod tests {
+    use ipc_home::ways::queue::Queue;
+    use rustix::net::{AddressFamily, SocketFlags, send, socketpair};
+
+    use super::*;
+
+    fn pair(kind: SocketType) -> (OwnedFd, OwnedFd, Capacity) {
+        let (one, other) = socketpair(AddressFamily::UNIX, kind, SocketFlags::NONBLOCK, None).unwrap();
+        resize(&one, 212_992).unwrap();
+        let capacity = of_socket(&one).unwrap();
+        (one, other, capacity)
+    }
+
+    #[test]
+    fn a_way_takes_what_the_kernel_takes_and_the_kernel_takes_it_back() {
+        if !can_pour(212_992) {
+            return println!("this needs root");
+        }
+        for kind in [SocketType::STREAM, SocketType::SEQPACKET] {
+            for length in [1, 193, 705, 1729, 3777, 7873, 16_065, 36_544, 100_000] {
+                let ((one, other, capacity), message) = (pair(kind), vec![7; length]);
+                while send(&one, &message, SendFlags::empty()).is_ok() {}
+                let mut queue = Queue::new(capacity);
+                while let taken @ 1.. = queue.takes(length) {
+                    queue.push(&if kind == SocketType::STREAM {
+                        message[..taken].to_vec()
+                    } else {
+                        packet(&message)
+                    });
+                }
+                let (native, full) = (drain(&other, capacity), queue.unread());
+                assert!((1..=full.len()).contains(&native.len()), "{capacity:?}, {length}: {}", native.len());
+                pour(&one, capacity, full).unwrap();
+                assert!(
+                    drain(&other, capacity) == full && of_socket(&one) == Some(capacity),
+                    "{capacity:?}, {length}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_socket_with_an_option_is_not_lent() {
+        let (one, other) = fds::socket_pair().unwrap();
+        rustix::net::sockopt::set_socket_passcred(&one, true).unwrap();
+        let other = std::os::unix::net::UnixStream::from(other);
+        other.set_read_timeout(Some(std::time::Duration::from_millis(100))).unwrap();
+        assert_eq!((of_socket(&one), of_socket(&other.into())), (None, None));
+    }
+}

@@ -1,0 +1,209 @@
+//! The hands of [`ipc_home::ways`] at home: each end that is lent does what its [`Loan`] says.
+
+mod kinds;
+mod object;
+mod offers;
+mod survey;
+
+mod wishes;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+
+use ipc_home::ways::protocol::{Descriptor, Report, Watch, WayId, Word};
+use ipc_home::ways::{Loan, LoanAction, LoanEvent, Ways, talk};
+use machine::config::LOST_FILE;
+use rustix::event::{Timespec, epoll};
+use tokio::net::UnixStream;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use self::object::Object;
+use self::offers::Surveyed;
+use self::survey::{Found, open_as};
+use self::wishes::Wishes;
+use super::HomeWarden;
+use super::events::Event;
+use super::peer::STEP_LIMIT;
+use crate::common::{Readiness, watch};
+use crate::handoff::ToGuest;
+
+pub(super) enum WayEvent {
+    /// By the home warden with this pid.
+    Called(UnixStream, u32),
+    Heard(WayId, Option<Word>),
+    Surveyed(Box<Surveyed>),
+    Alarm,
+}
+
+/// Those of one family.
+#[derive(Default)]
+pub(super) struct Loans {
+    last: WayId,
+    lent: BTreeMap<WayId, Lent>,
+    wishes: Wishes,
+    /// They wait for the next survey.
+    to_examine: Vec<WayId>,
+    is_surveying: bool,
+    /// Those of all objects; none if this warden cannot have ways.
+    alarms: Option<OwnedFd>,
+    is_ending: bool,
+}
+
+struct Lent {
+    loan: Loan,
+    /// The number of the guest warden.
+    guest: u64,
+    /// The pid of the other home warden, and what is said to it.
+    warden: u32,
+    words: mpsc::UnboundedSender<Word>,
+    /// A descriptor of the end, and its inode.
+    named: Option<(Descriptor, u64)>,
+    found: Option<Found>,
+    object: Option<Object>,
+    calls: u64,
+}
+
+impl HomeWarden {
+    pub(super) fn prepare_ways(&mut self) -> io::Result<()> {
+        let (alarms, events, calls) =
+            (epoll::create(epoll::CreateFlags::CLOEXEC)?, self.events.clone(), self.events.clone());
+        talk::listen(self.settings.node_id, move |stream, pid| {
+            drop(calls.send(Event::Way(WayEvent::Called(stream, pid))))
+        })?;
+        watch(&alarms, move |_| {
+            drop(events.send(Event::Way(WayEvent::Alarm)));
+            Readiness::Drained
+        })?;
+        self.loans.alarms = Some(alarms);
+        Ok(())
+    }
+
+    pub(super) fn on_way(&mut self, event: WayEvent) {
+        match event {
+            WayEvent::Called(stream, warden) => drop(self.begin_loan(stream, warden)),
+            WayEvent::Heard(way, word) => {
+                if let (Some(Word::Offer { yours, inode, .. }), Some(lent @ Lent { named: None, .. })) =
+                    (&word, self.loans.lent.get_mut(&way))
+                {
+                    lent.named = Some((*yours, *inode));
+                    self.loans.to_examine.push(way);
+                }
+                self.step_loan(way, LoanEvent::Partner(word));
+            }
+            WayEvent::Surveyed(surveyed) => self.surveyed(&surveyed),
+            WayEvent::Alarm => drop(self.folding_ways()),
+        }
+        self.survey_if_due();
+    }
+
+    /// A word of the guest warden of this number.
+    pub(super) fn on_report(&mut self, guest: u64, way: WayId, report: Report) {
+        let Some(lent) = self.loans.lent.get_mut(&way).filter(|lent| lent.guest == guest) else { return };
+        if let Report::Rest { calls, .. } = report {
+            lent.calls = calls;
+        }
+        self.step_loan(way, LoanEvent::Guest(Some(report)));
+        self.survey_if_due();
+    }
+
+    pub(super) fn lose_ways_at(&mut self, guest: u64) {
+        self.ways_where(|lent| lent.guest == guest)
+            .into_iter()
+            .for_each(|way| self.step_loan(way, LoanEvent::Guest(None)));
+    }
+
+    /// The family has a new descriptor, maybe of what is lent.
+    pub(super) fn opened(&mut self, descriptor: Descriptor) {
+        if !self.loans.lent.is_empty()
+            && let Some(open) = open_as(descriptor)
+        {
+            self.fold_where(|lent| {
+                lent.found.as_ref().is_some_and(|found| [found.open, found.opposite].contains(&open))
+            });
+        }
+    }
+
+    /// The ways that a thread must not use once it has heard from home now: it may have waited for its partner's death.
+    pub(super) fn folding_ways(&mut self) -> Vec<WayId> {
+        let Some(alarms) = self.loans.alarms.as_ref().filter(|_| !self.loans.lent.is_empty()) else {
+            return Vec::new();
+        };
+        let mut room = [MaybeUninit::uninit(); Ways::MAX];
+        for alarm in epoll::wait(alarms, &mut room, Some(&Timespec::default()))
+            .map(|(raised, _)| raised)
+            .unwrap_or_default()
+        {
+            self.step_loan({ alarm.data }.u64(), LoanEvent::Fold);
+        }
+        self.ways_where(|lent| lent.loan.awaits_guest())
+    }
+
+    /// Before a move.
+    pub(super) async fn fold_ways(&mut self) -> Result<(), String> {
+        self.fold_where(|_| true);
+        if let Ok(Some(())) =
+            self.until(Instant::now() + STEP_LIMIT, |home| home.loans.lent.is_empty().then_some(())).await
+        {
+            return Ok(());
+        }
+        let node =
+            self.loans.lent.values().find_map(|lent| lent.loan.partner()).map(|partner| partner.node.clone());
+        let node = node.unwrap_or_default();
+        Err(format!(
+            "bytes between it and a program at {node} have not come home; try again when both nodes answer"
+        ))
+    }
+
+    /// Before this warden ends: what the family has written may still be at a guest.
+    pub(super) async fn end_ways(&mut self) {
+        self.loans.is_ending = true;
+        self.fold_where(|_| true);
+        // Each guest answers, or is given up at the end of its lease.
+        let _ = self.meanwhile(std::future::pending(), |home| home.loans.lent.is_empty().then_some(())).await;
+    }
+
+    fn ways_where(&self, is_meant: impl Fn(&Lent) -> bool) -> Vec<WayId> {
+        self.loans.lent.iter().filter(|(_, lent)| is_meant(lent)).map(|(way, _)| *way).collect()
+    }
+
+    fn fold_where(&mut self, is_meant: impl Fn(&Lent) -> bool) {
+        self.ways_where(is_meant).into_iter().for_each(|way| self.step_loan(way, LoanEvent::Fold));
+    }
+
+    fn step_loan(&mut self, way: WayId, event: LoanEvent) {
+        let Some(mut lent) = self.loans.lent.remove(&way) else { return };
+        for action in lent.loan.step(event) {
+            match action {
+                // Of one that is gone the loan hears by itself.
+                LoanAction::Order(order) => drop(self.guests.say(lent.guest, ToGuest::Way(way, order))),
+                LoanAction::Say(word) => drop(lent.words.send(word)),
+                LoanAction::Drain => self.loans.to_examine.push(way),
+                LoanAction::Pour(bytes, watches) => self.pour(lent.object.take(), bytes, &watches),
+                LoanAction::Forget => {
+                    tracing::debug!(way, lent.calls, "a way is over");
+                    return lent
+                        .found
+                        .into_iter()
+                        .for_each(|found| self.loans.wishes.served(found.open, lent.calls));
+                }
+            }
+        }
+        self.loans.lent.insert(way, lent);
+    }
+
+    fn pour(&self, object: Option<Object>, bytes: Vec<u8>, watches: &[Watch]) {
+        if let Some(object) = object
+            && let Err(error) = object.pour(bytes, watches)
+        {
+            tracing::error!(%error, "a way cannot be folded");
+            self.leave(
+                LOST_FILE,
+                &format!("killed, since a pipe or socket did not take its unread bytes back: {error}"),
+            );
+            object.kill_holders();
+        }
+    }
+}
