@@ -23,6 +23,32 @@ CASE(memory_that_nobody_has_mapped)
     }
 }
 
+static void *count_in(void *file)
+{
+    _Atomic char *mapped = (void *)map_shared(*(int *)file);
+
+    NEED(mapped[0]++ >= 'a' && munmap(mapped, MIB) == 0);
+    return NULL;
+}
+
+CASE(memory_with_content_that_many_map_at_once)
+{
+    static char content[100000];
+    pthread_t mappers[4];
+
+    memset(content, 'a', sizeof content);
+    EVERYWHERE {
+        int file = memfd_create("case", 0);
+        NEED(ftruncate(file, MIB) == 0 && write(file, content, sizeof content) == sizeof content);
+        for (int at = 0; at < 4; at++)
+            NEED(pthread_create(&mappers[at], NULL, count_in, &file) == 0);
+        for (int at = 0; at < 4; at++)
+            NEED(pthread_join(mappers[at], NULL) == 0);
+        char *mapped = map_shared(file);
+        NEED(mapped[0] == 'e' && munmap(mapped, MIB) == 0 && close(file) == 0);
+    }
+}
+
 static void *replace_mappings(void *is_over)
 {
     char *ring[64] = {NULL};

@@ -42,7 +42,7 @@ impl Deputy {
             return Mapped::File;
         }
         let family: Vec<u32> = self.pids().collect();
-        let mapped = self.shared.mapped(&family, pid, address.cast_unsigned());
+        let mapped = self.shared.mapped(&family, pid, address.cast_unsigned(), self.terms.fills_once);
         mapped.unwrap_or_else(|error| {
             tracing::warn!(pid, %error, "shared memory cannot be had away from home");
             Mapped::AtHome

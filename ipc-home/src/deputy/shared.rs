@@ -50,6 +50,8 @@ struct Memory {
     bytes: u64,
     /// It can be open as a file, too.
     is_file: bool,
+    /// What was in it when it was first mapped away from home. That answer may come late, or never, so each has it.
+    first_content: BTreeMap<u64, Vec<u8>>,
 }
 
 impl SharedMemory {
@@ -92,29 +94,40 @@ impl SharedMemory {
             })?;
         }
         let is_file = procfs::maps(pid)?.iter().any(|map| map.start == place.start && shared::has_file(map));
-        self.memories.insert(number, Memory { file, bytes: seen.len(), is_file });
+        self.memories
+            .insert(number, Memory { file, bytes: seen.len(), is_file, first_content: BTreeMap::new() });
         Ok(())
     }
 
-    /// What a deputy has mapped at this address for its body.
-    pub(super) fn mapped(&mut self, family: &[u32], pid: u32, address: u64) -> io::Result<Mapped> {
+    /// What a deputy has mapped at this address for its body. Only a guest that fills memory once takes `repeats` of its content.
+    pub(super) fn mapped(
+        &mut self,
+        family: &[u32],
+        pid: u32,
+        address: u64,
+        repeats: bool,
+    ) -> io::Result<Mapped> {
         let maps = procfs::maps(pid)?;
         let Some(map) = maps.into_iter().find(|map| map.start == address) else { return Ok(Mapped::File) };
         let Some(memory) = shared::at_home(&map) else { return Ok(Mapped::File) };
         let MapLine { start, end, offset, .. } = map;
         let is_known = self.memories.contains_key(&memory);
         self.hold(memory, (pid, start..end))?;
-        let Some(Memory { file, bytes, is_file }) = self.memories.get(&memory) else {
+        let Some(Memory { file, bytes, is_file, first_content }) = self.memories.get_mut(&memory) else {
             return Ok(Mapped::AtHome);
         };
         let mut part = SharedPart { memory, offset, bytes: *bytes, content: BTreeMap::new() };
         if is_known {
+            if repeats {
+                part.content.clone_from(first_content);
+            }
             return Ok(Mapped::Shared(part));
         }
         let content = if *is_file { content(file, *bytes)? } else { Some(BTreeMap::new()) };
         let is_anothers = || *is_file && sharers::has_strangers(memory, family);
         match content {
             Some(content) if !is_anothers() => {
+                first_content.clone_from(&content);
                 part.content = content;
                 Ok(Mapped::Shared(part))
             }
@@ -154,7 +167,7 @@ impl SharedMemory {
         let files: io::Result<Vec<File>> = self
             .memories
             .values()
-            .filter(|memory| memory.bytes > PAGE && !memory.has_name())
+            .filter(|memory| memory.bytes > PAGE && !memory.has_name() && memory.first_content.is_empty())
             .map(|memory| memory.file.try_clone())
             .collect();
         self.settle();

@@ -30,6 +30,8 @@ pub struct Terms {
     pub supplements: bool,
     /// It lends pipes and connections to [direct ways](crate::ways).
     pub ways: bool,
+    /// A guest gives shared memory its content when that is new to it, and passes over it later.
+    pub fills_once: bool,
 }
 
 impl Guest {

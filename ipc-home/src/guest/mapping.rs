@@ -143,8 +143,9 @@ impl Guest {
         let backing = Backing::Shared { memory, offset, writes: true };
         let vma = Vma { start, end: start + length, protection, backing, advice: Advice::default() };
         let (all, waiter) = (process.shared.clone(), Rc::clone(&self.waiter));
+        let is_known = self.terms.fills_once && all.place(memory).is_some();
         let room = all.make_room(memory, bytes.next_multiple_of(PAGE)).and_then(|place| {
-            let mut pages = content.iter();
+            let mut pages = content.iter().filter(|_| !is_known);
             pages.try_for_each(|(at, page)| all.file().write_all_at(page, place.start + at))
         });
         if let Err(error) = room {

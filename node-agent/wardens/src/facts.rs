@@ -11,7 +11,7 @@ pub(super) fn own() -> Facts {
     let version = env!("CARGO_PKG_VERSION");
     let facts =
         Facts::default().with(VERSION, &version).with(VDSO, &own.bytes()).with(VDSO_DATA, &own.data());
-    facts.with(SHARES_MEMORY, &true).with(SUPPLEMENTS, &true).with(WAYS, &true)
+    facts.with(SHARES_MEMORY, &true).with(SUPPLEMENTS, &true).with(WAYS, &true).with(FILLS_ONCE, &true)
 }
 
 /// What the other one does for a family; a guest warden has only the terms that both sides share.
@@ -23,6 +23,7 @@ pub(super) fn terms(of: &Facts) -> Terms {
         opens_families: has(OPEN_FAMILIES),
         supplements: has(SUPPLEMENTS),
         ways: has(WAYS),
+        fills_once: has(FILLS_ONCE),
     }
 }
 
@@ -52,6 +53,7 @@ const TAKES_BACK: &str = "takes-back";
 const OPEN_FAMILIES: &str = "open-families";
 const SHARES_MEMORY: &str = "shares-memory";
 const SUPPLEMENTS: &str = "supplements";
+const FILLS_ONCE: &str = "fills-once";
 const WAYS: &str = "ways";
 const VDSO: &str = "vdso";
 const VDSO_DATA: &str = "vdso-data";
