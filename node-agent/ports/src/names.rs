@@ -34,7 +34,7 @@ pub struct Contact {
     pub key: KeyHash,
 }
 
-/// One socket file.
+/// One socket file, or a FIFO.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Port {
     /// Its path below the directory of its home.
@@ -47,10 +47,29 @@ pub struct Port {
     pub uid: u32,
     /// Its group.
     pub gid: u32,
-    /// Its permissions.
+    /// Its permissions, and `S_IFIFO` for a FIFO, which has no kind.
     pub mode: u32,
     /// Connections wait to be accepted.
     pub is_busy: bool,
+}
+
+impl Port {
+    /// A relay that does not know FIFOs takes one for a dead socket.
+    #[must_use]
+    pub fn is_fifo(&self) -> bool {
+        self.mode & libc::S_IFIFO != 0
+    }
+
+    /// Its kind as tables show it; `None` if nobody serves it.
+    #[must_use]
+    pub fn word(&self) -> Option<&'static str> {
+        match self.kind {
+            Some(Kind::Stream) => Some("stream"),
+            Some(Kind::Seqpacket) => Some("seqpacket"),
+            Some(Kind::Datagram) => Some("datagram"),
+            None => self.is_fifo().then_some("fifo"),
+        }
+    }
 }
 
 /// As in socket(2).
@@ -63,18 +82,6 @@ pub enum Kind {
     Seqpacket,
     /// Messages without a connection.
     Datagram,
-}
-
-impl Kind {
-    /// The word that tables show.
-    #[must_use]
-    pub fn word(self) -> &'static str {
-        match self {
-            Kind::Stream => "stream",
-            Kind::Seqpacket => "seqpacket",
-            Kind::Datagram => "datagram",
-        }
-    }
 }
 
 impl From<Kind> for SocketType {

@@ -108,10 +108,10 @@ impl Scan<'_> {
             return Some(());
         }
         // Nobody offers another user's socket to the cluster.
-        let file = path
-            .metadata()
-            .ok()
-            .filter(|file| file.file_type().is_socket() && [0, file.uid()].contains(&itself.uid()))?;
+        let file = path.metadata().ok().filter(|file| {
+            (file.file_type().is_socket() || itself.file_type().is_fifo())
+                && [0, file.uid()].contains(&itself.uid())
+        })?;
         let backlogs = self.backlogs.get_or_insert_with(|| {
             sockets::all()
                 .into_iter()
@@ -125,7 +125,7 @@ impl Scan<'_> {
             inode: file.ino(),
             uid: file.uid(),
             gid: file.gid(),
-            mode: file.mode() & 0o777,
+            mode: file.mode() & (0o777 | libc::S_IFIFO),
             is_busy: backlogs.contains(&sockets::File::new(file.dev(), file.ino())),
         });
         Some(())

@@ -56,6 +56,7 @@ pub(super) async fn answer(relay: Rc<Relay>, opening: Opening, mut stream: Strea
                 }
             }
         }
+        Opening::Fifo(name) => super::fifos::answer(&relay, &name, stream).await,
         Opening::Right { .. } | Opening::KnowsWays => {}
     }
 }

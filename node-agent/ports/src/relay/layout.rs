@@ -12,6 +12,7 @@ use crate::names::{ALL, ANY, Port};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum File {
     Socket(NodeId, Port),
+    Fifo(NodeId, Port),
     /// To this path below the directory of all homes.
     Link(PathBuf),
 }
@@ -33,7 +34,9 @@ pub(super) fn of<'a>(
         for port in &listing.ports {
             let (path, kind) =
                 (Path::new(&member.name).join(port.name.path()), port.kind.filter(|_| !is_lost));
-            if !is_own {
+            if !is_own && port.is_fifo() && !is_lost {
+                files.insert(path.clone(), File::Fifo(member.id, port.clone()));
+            } else if !is_own {
                 files.insert(
                     path.clone(),
                     File::Socket(member.id, Port { kind, is_busy: false, ..port.clone() }),

@@ -23,7 +23,7 @@ use super::layout::{self, File};
 use super::line::Line;
 use super::protocol::Opening;
 use super::ticket::Ticket;
-use super::{Relay, Settings, datagrams};
+use super::{Relay, Settings, datagrams, fifos};
 use crate::end::{End, Shape};
 use crate::names::{HOME, Kind, Port};
 use crate::registrar::directory;
@@ -45,7 +45,7 @@ pub(super) struct Mirror {
 }
 
 /// Dropped, it ends the task that serves a mirror.
-type Served = oneshot::Sender<()>;
+pub(super) type Served = oneshot::Sender<()>;
 
 pub(super) async fn keep(relay: &Rc<Relay>) {
     let Settings { root, node_id, node_name, .. } = &relay.settings;
@@ -99,6 +99,7 @@ async fn make(relay: &Rc<Relay>, name: &Path, file: &File) -> io::Result<Option<
     let _ = fs::remove_file(&draft);
     let (home, port) = match file {
         File::Socket(home, port) => (*home, port.clone()),
+        File::Fifo(home, port) => return fifos::mirror(relay, name, *home, port).map(Some),
         File::Link(target) => {
             symlink(name.iter().skip(1).map(|_| "..").collect::<PathBuf>().join(target), &draft)?;
             return fs::rename(draft, path).map(|()| None);

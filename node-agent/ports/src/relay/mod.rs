@@ -43,6 +43,7 @@ mod bypass;
 mod datagrams;
 mod desk;
 mod export;
+mod fifos;
 #[cfg(test)]
 mod fuzz;
 mod home;

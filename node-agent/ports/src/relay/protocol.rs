@@ -21,6 +21,8 @@ pub(super) enum Opening {
     Usage,
     /// I know [`Frame::Way`]. A relay that does not drops this stream.
     KnowsWays,
+    /// A program has opened the mirror of your FIFO.
+    Fifo(Name),
 }
 
 /// All others. A stream that ends without `Close` resets its connection.

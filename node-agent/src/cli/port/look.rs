@@ -5,7 +5,7 @@ use std::io;
 use machine::exit::{ExitCode, Failure};
 use machine::proc::user_name;
 use ports::control::{self, Row};
-use ports::names::{Kind, OF_THE_NODE};
+use ports::names::OF_THE_NODE;
 use ports::users::Party;
 use serde::Serialize;
 use serde_json::json;
@@ -20,7 +20,7 @@ use crate::cli::{colourful, connect, print, print_json, show};
 struct Listed {
     name: String,
     /// `None` if nobody serves it.
-    kind: Option<Kind>,
+    kind: Option<&'static str>,
     owner: String,
     mode: String,
     home: String,
@@ -45,9 +45,9 @@ pub(super) async fn list(common: &Common, is_json: bool) -> Result<(), Failure> 
     let listed = rows.into_iter().filter(|row| !row.port.name.path().starts_with(OF_THE_NODE)).map(
         |Row { home, port, usage }| Listed {
             name: format!("{home}/{}", port.name),
-            kind: port.kind,
+            kind: port.word(),
             owner: user_name(port.uid),
-            mode: format!("{:03o}", port.mode),
+            mode: format!("{:03o}", port.mode & 0o777),
             home,
             connections: usage.as_ref().map(|usage| usage.clients.len()),
             messages_per_s: usage.as_ref().map(|usage| usage.messages_per_s),
@@ -63,7 +63,7 @@ pub(super) async fn list(common: &Common, is_json: bool) -> Result<(), Failure> 
     for Listed { name, kind, owner, mode, server, connections, messages_per_s, .. } in listed {
         let (at, server) =
             server.map(|server| (server.at, format!("{} {}", server.pid, server.command))).unzip();
-        let kind = kind.map_or("dead", Kind::word).to_owned();
+        let kind = kind.unwrap_or("dead").to_owned();
         table.row(vec![
             name,
             kind,
