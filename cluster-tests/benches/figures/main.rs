@@ -2,7 +2,7 @@
 //!
 //! `cargo bench -p cluster-tests` as root measures everything in less than a quarter of an hour, `-- --quick` a part of it in
 //! about a minute. `-- --json` prints the same as one JSON object. Other words name the sections to run:
-//! `computing`, `calls`, `freezes`, `families`, `bulk`, `programs`, `failures`, `jobs`, `ports`, `versions`.
+//! `computing`, `calls`, `freezes`, `families`, `bulk`, `programs`, `failures`, `jobs`, `ports`, `ways`, `versions`.
 #![allow(clippy::cast_precision_loss, reason = "nothing here comes near 2^52")]
 
 mod bulk;
@@ -19,6 +19,7 @@ mod programs;
 mod sample;
 mod table;
 mod versions;
+mod ways;
 
 use std::env;
 use std::fs;
@@ -96,7 +97,7 @@ fn load() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 10] = [
+const SECTIONS: [(&str, Measure); 11] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("freezes", freezes::section),
@@ -106,5 +107,6 @@ const SECTIONS: [(&str, Measure); 10] = [
     ("failures", failures::section),
     ("jobs", jobs::section),
     ("ports", ports::section),
+    ("ways", ways::section),
     ("versions", versions::section),
 ];

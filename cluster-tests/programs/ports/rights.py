@@ -1,5 +1,5 @@
 """Descriptors that are sent along."""
-import tempfile
+import mmap, tempfile
 from case import *
 
 
@@ -177,6 +177,44 @@ class sp2_a_large_body_goes_in_sealed_memory:
     def client(server):
         body = os.urandom(1 << 20)
         assert port.call(server, body) == (body[::-1], [])
+
+
+@case()
+class ma5_memory_that_is_sent_is_mapped_and_never_changes:
+    def server(client):
+        [memory] = port.recv(client)[1]
+        assert os.fstat(memory).st_size == 4 << 20 and fails(PermissionError, os.write, memory, b"x")
+        with mmap.mmap(memory, 0, mmap.MAP_PRIVATE) as pages:
+            assert [pages[at << 20] for at in range(4)] == [0, 1, 2, 3]
+            pages[0] = 9
+        port.send(client, b"")
+
+    def client(server):
+        memory = os.memfd_create("region", os.MFD_ALLOW_SEALING)
+        [os.write(memory, bytes([number]) * (1 << 20)) for number in range(4)]
+        fcntl.fcntl(memory, fcntl.F_ADD_SEALS, fcntl.F_SEAL_WRITE | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SHRINK)
+        port.call(server, b"", memory)
+        assert fails(PermissionError, os.pwrite, memory, b"x", 0) and os.pread(memory, 1, 0) == b"\0"
+
+
+@case()
+class ch2_ch4_a_slow_link_holds_up_no_other_and_each_can_be_waited_for:
+    def server(client):
+        slow, quick = links = take(client), take(client)
+        slow.setblocking(False)
+        while select.select([], [slow], [], 0.2)[1]:
+            slow.send(bytes(30_000))
+        quick.send(b"question")
+        assert select.select(links, [], [])[0] == [quick] and not select.select([slow], [], [], 0)[0]
+        assert select.select([quick], [quick], [])[:2] == ([quick], [quick]) and quick.recv(9) == b"answer"
+        quick.close()
+        assert select.select([slow], [slow], [])[:2] == ([], [slow])
+
+    def client(server):
+        (slow, their_slow), (quick, their_quick) = port.link(), port.link()
+        give(server, their_slow), give(server, their_quick)
+        assert quick.recv(9) == b"question" and quick.send(b"answer") and quick.recv(9) == b""
+        assert set(iter(lambda: slow.recv(1 << 16), b"")) == {bytes(30_000)}
 
 
 play()

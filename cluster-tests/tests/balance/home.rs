@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster_tests::support::{place, wait_for};
+use cluster_tests::support::{PATIENCE, place, wait_for};
 
 use super::{events, put, run, three_nodes};
 
@@ -38,6 +38,28 @@ pub(crate) fn two_that_exchange_messages() {
     }
     println!("{}", events(&lab));
 }
+
+/// With a direct way home is of no use to them: the one that may move goes to the other.
+pub(crate) fn follows_its_direct_way() {
+    let lab = three_nodes();
+    let parent = run(lab.node(1), &["python3", "-c", PAIR]);
+    parent.wait_for_output(PATIENCE, |output| output.ends_with(b"\n")).unwrap();
+    let child = String::from_utf8(parent.output_so_far()).unwrap().trim().parse().unwrap();
+    put(&lab, child, "n2");
+    put(&lab, parent.pid(), "n3");
+    wait_for("the way", || lab.node(1).homing(&["flows"]).unwrap().text().contains("unix, direct"));
+    assert_eq!(lab.node(1).homing(&["unpin", &parent.pid().to_string()]).unwrap().code, 0);
+    wait_for("a move", || place(&lab, parent.pid()).is_some_and(|(at, _)| at != "n3"));
+    assert_eq!(place(&lab, parent.pid()).unwrap().0, "n2", "{}", events(&lab));
+}
+
+const PAIR: &str = "
+import os, socket
+end = socket.socketpair()[(child := os.fork()) == 0]
+child and (print(child, flush=True), end.send(b'x'))
+while end.recv(1):
+    end.send(b'x')
+";
 
 const THROWS: &str = "
 import os

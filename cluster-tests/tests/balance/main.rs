@@ -17,6 +17,7 @@ fn main() -> ExitCode {
     let tests = Tests::new()
         .on_namespaces("programs_spread_out_and_then_stay", spread::programs_spread_out_and_then_stay)
         .on_namespaces("two_that_exchange_messages_end_at_one_node", home::two_that_exchange_messages)
+        .on_namespaces("a_program_follows_its_direct_way", home::follows_its_direct_way)
         .on_namespaces("a_node_is_emptied_while_programs_run", drain::a_node_is_emptied_while_programs_run)
         .on_namespaces(
             "a_family_leaves_without_its_first_process",

@@ -1,11 +1,12 @@
 //! The cases of `programs/ports` in each placement, and the examples.
 
+use std::fs;
 use std::io::Write;
 
 use cluster_tests::lab::{Lab, Running};
-use cluster_tests::support::{Chance, PATIENCE, homecomings, is_full, wait_for};
+use cluster_tests::support::{Chance, PATIENCE, homecomings, is_full, times, wait_for};
 
-use crate::ground::{await_port, await_word, end, lab, output, said, send_to, start};
+use crate::ground::{await_port, await_word, end, lab, output, said, send_to, source, start};
 
 /// Where server, client and third have their homes, and where the first two are sent.
 struct Placement {
@@ -14,13 +15,25 @@ struct Placement {
     away: [Option<&'static str>; 2],
 }
 
-pub(crate) fn play(file: &str) {
+/// The name of each case with that of its file.
+pub(crate) fn all() -> Vec<(&'static str, String)> {
+    let of_file = |file| {
+        let text = fs::read_to_string(source(&format!("cluster-tests/programs/ports/{file}.py"))).unwrap();
+        text.lines()
+            .filter_map(|line| Some((file, line.strip_prefix("class ")?.strip_suffix(':')?.to_owned())))
+            .collect::<Vec<_>>()
+    };
+    ["sockets", "rights", "queues"].into_iter().flat_map(of_file).collect()
+}
+
+/// One case of a file; all if its name is empty.
+pub(crate) fn play(file: &str, case: &str) {
     let lab = lab(3);
     for queue in ["none --hold 0", "three --hold 3", "small --memory 64K"] {
         output(lab.node(1), &format!("homing port queue {queue} --keep"));
     }
     for placement in PLACEMENTS.iter().take(if is_full() { usize::MAX } else { 4 }) {
-        play_in(&lab, file, placement);
+        play_in(&lab, (file, case), placement);
     }
     assert_eq!(homecomings(&lab), [""; 0]);
     // One that had kept any connection or right would go on.
@@ -28,9 +41,26 @@ pub(crate) fn play(file: &str) {
     wait_for("the end of the relays", || lab.nodes().iter().all(|node| node.relay_pid().is_none()));
 }
 
-fn play_in(lab: &Lab, file: &str, Placement { name, homes, away }: &Placement) {
+/// These cases have pipes, and rely on the order of different connections, so both programs have one home.
+pub(crate) fn play_ways() {
+    let lab = lab(3);
+    for (name, away) in [
+        ("native", [None, None]),
+        ("two-guests", [Some("n2"), Some("n3")]),
+        (RESTLESS, [Some("n2"), Some("n3")]),
+        ("one-guest", [Some("n2"), Some("n2")]),
+    ]
+    .into_iter()
+    .take(times(3, 4))
+    {
+        play_in(&lab, ("ways", ""), &Placement { name, homes: [1; 3], away });
+    }
+    assert_eq!(homecomings(&lab), [""; 0]);
+}
+
+fn play_in(lab: &Lab, (file, case): (&str, &str), Placement { name, homes, away }: &Placement) {
     let begin = |(role, home): (&str, &usize)| {
-        start(lab.node(*home), &format!("exec python3 -S /tmp/{file}.py {role} {name}"))
+        start(lab.node(*home), &format!("exec python3 -S /tmp/{file}.py {role} {name} {case}"))
     };
     let mut roles: Vec<Running> = ["server", "client", "third"].into_iter().zip(homes).map(begin).collect();
     roles.iter().for_each(|role| await_word(role, "ready"));
@@ -61,20 +91,19 @@ fn play_in(lab: &Lab, file: &str, Placement { name, homes, away }: &Placement) {
     assert!(roles.into_iter().all(|role| end(role).0 == 0));
 }
 
-pub(crate) fn examples() {
+pub(crate) fn example(name: &str, expected: &str) {
     let lab = lab(3);
-    for (name, expected) in EXAMPLES {
-        let server = start(lab.node(1), &format!("exec python3 -S /tmp/{name}.py"));
-        await_port(lab.node(2), &format!("n1/worker/{name}"));
-        let mut client = start(lab.node(2), &format!("exec python3 -S /tmp/{name}.py n1/worker/{name}"));
-        await_word(&client, "Enter");
-        send_to(lab.node(1), &server, "n3");
-        send_to(lab.node(2), &client, "n1");
-        writeln!(client.stdin().unwrap()).unwrap();
-        let (code, said) = end(client);
-        assert_eq!((code, said.replace("Move either end, then press Enter\n", "").as_str()), (0, expected));
-        assert_eq!(end(server), (0, String::new()), "{name}");
-    }
+    let server = start(lab.node(1), &format!("exec python3 -S /tmp/{name}.py"));
+    await_port(lab.node(2), &format!("n1/worker/{name}"));
+    let mut client = start(lab.node(2), &format!("exec python3 -S /tmp/{name}.py n1/worker/{name}"));
+    await_word(&client, "Enter");
+    send_to(lab.node(1), &server, "n3");
+    send_to(lab.node(2), &client, "n1");
+    writeln!(client.stdin().unwrap()).unwrap();
+    let (code, said) = end(client);
+    let said: Vec<&str> = said.lines().filter(|line| !line.ends_with("Enter")).collect();
+    assert_eq!((code, said.join("\n").as_str()), (0, expected));
+    assert_eq!(end(server), (0, String::new()));
 }
 
 const RESTLESS: &str = "restless";
@@ -90,12 +119,19 @@ const PLACEMENTS: [Placement; 7] = [
     Placement { name: "one-guest", homes: APART, away: [Some("n3"), Some("n3")] },
 ];
 
-const EXAMPLES: [(&str, &str); 5] = [
-    ("mach", "full: aborted\nroom: notified\ndisk got seek\nno senders: disk\nno senders: tape\ndead port"),
-    ("v", "ONE queued\nTWO forwarded\nunix_ms"),
-    ("amoeba", "a file\nnot allowed\nforged or revoked\nforged or revoked"),
-    ("sprite", "67108864 bytes, 8d2b400f\n1 bytes, 84b12bae"),
+/// With the feature that each is about, and what it prints.
+pub(crate) const EXAMPLES: [(&str, &str, &str); 6] = [
     (
+        "ma1",
+        "mach",
+        "full: aborted\nroom: notified\ndisk got seek\nno senders: disk\nno senders: tape\ndead port",
+    ),
+    ("v1", "v", "ONE queued\nTWO forwarded\nunix_ms"),
+    ("am1", "amoeba", "a file\nnot allowed\nforged or revoked\nforged or revoked"),
+    ("mo1", "mosix", "328350 through home\n328350 direct"),
+    ("sp1", "sprite", "67108864 bytes, 8d2b400f\n1 bytes, 84b12bae\n25"),
+    (
+        "ch1",
         "charlotte",
         "over the link that moved\ncancelled: the token was not used\ntoo late: the token was taken",
     ),

@@ -1,11 +1,13 @@
 //! Clients as a distribution packages them, and those that come with homing.
 
 use std::fs;
+use std::path::Path;
+use std::process::Command;
 
 use cluster_tests::lab::{LabNode, kill};
 use cluster_tests::support::{times, wait_for};
 
-use crate::ground::{await_port, compile_numbers, end, lab, output, send_to, start};
+use crate::ground::{await_port, compile_numbers, end, lab, output, send_to, source, start};
 
 /// Scripts for bash; the server's home is n1.
 pub(crate) struct Service {
@@ -68,6 +70,33 @@ pub(crate) fn calls() {
     let python = "import port; c = port.to('n1/worker/number'); print(len(port.call(c, b'7' * 99999)[0])); port.call(c, b'x')";
     let (_, said) = end(start(lab.node(2), &format!("python3 -c \"{python}\"")));
     assert!(said.starts_with("100000") && said.ends_with("Refused: grep: exit status: 1"), "{said}");
+}
+
+/// The example is no member of the workspace, so it is checked here, too.
+pub(crate) fn stubs() {
+    let (example, target) =
+        (source("clients/examples/grpc"), Path::new(env!("CARGO_TARGET_TMPDIR")).join("grpc"));
+    for words in ["fmt --check", "clippy -q --locked -- -D warnings", "build -q --locked"] {
+        let done = Command::new("cargo")
+            .args(words.split(' '))
+            .current_dir(&example)
+            .env("CARGO_TARGET_DIR", &target)
+            .status();
+        assert!(done.unwrap().success(), "cargo {words}");
+    }
+    let lab = lab(2);
+    let (home, other) = (lab.node(1), lab.node(2));
+    home.install(&target.join("debug/divider"), "/tmp/divider").unwrap();
+    for file in ["divider.proto", "divide.py"] {
+        other.install(&example.join(file), &format!("/tmp/{file}")).unwrap();
+    }
+    output(other, "cd /tmp; protoc --python_out=. divider.proto");
+    let server = start(home, "exec divider $(homing port dir)/divider");
+    await_port(other, "n1/worker/divider");
+    let divide = |by| end(start(other, &format!("python3 /tmp/divide.py n1/worker/divider 84 {by}")));
+    assert_eq!(divide(2), (0, "42".into()));
+    send_to(home, &server, "n2");
+    assert_eq!([divide(4), divide(0)], [(0, "21".into()), (1, "division by zero".into())]);
 }
 
 pub(crate) const REDIS: Service = Service {

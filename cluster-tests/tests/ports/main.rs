@@ -1,7 +1,7 @@
 //! Sockets that have the same path on every node.
 //!
-//! Ordinarily the cases are played natively and in three placements. With `HOMING_FULL=1` in all six, with a million messages,
-//! and with the clients whose packages only that installs.
+//! Ordinarily the cases of a file are played together, natively and in three placements. With `HOMING_FULL=1` each is a test of its
+//! own in all six, a million messages are sent, and the clients run whose packages only that installs.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod cases;
@@ -10,6 +10,7 @@ mod faults;
 mod flows;
 mod ground;
 mod names;
+mod ways;
 
 use std::process::ExitCode;
 
@@ -17,14 +18,23 @@ use cluster_tests::harness::Tests;
 use cluster_tests::support::is_full;
 
 fn main() -> ExitCode {
-    let tests = Tests::new()
-        .on_namespaces("sockets_do_what_they_do_on_one_machine", || cases::play("sockets"))
-        .on_namespaces("rights_do_what_they_do_on_one_machine", || cases::play("rights"))
-        .on_namespaces("queues_are_exact_wherever_their_clients_are", || cases::play("queues"))
-        .on_namespaces("the_examples_go_on_through_a_move_of_each_end", cases::examples)
+    let mut tests = Tests::new();
+    for (feature, name, expected) in cases::EXAMPLES {
+        tests = tests.on_namespaces(&format!("{feature}_the_example_{name}_goes_on_through_moves"), || {
+            cases::example(name, expected)
+        });
+    }
+    let tests = tests
+        .on_namespaces("mo2_direct_ways_do_what_the_kernel_does", cases::play_ways)
+        .on_namespaces("mo1_direct_ways_take_a_pipeline_past_its_home", ways::pipeline)
+        .on_namespaces("direct_ways_lose_no_byte_by_cuts_deaths_and_outsiders", ways::faults)
+        .on_namespaces("direct_ways_let_a_server_outlast_a_silent_client", ways::server)
         .on_namespaces("the_manual_plays_as_printed", names::manual)
         .on_namespaces("m19_a_name_follows_its_socket", names::follow_their_sockets)
         .on_namespaces("no_node_speaks_for_root_or_a_system_user", names::system_users)
+        .on_namespaces("m17_a_queue_ends_with_its_maker_or_outlives_him", names::lifetimes)
+        .on_namespaces("am2_nobody_serves_under_the_name_of_another", names::owners)
+        .on_namespaces("direct_ways_between_homes_end_with_an_error", ways::between_homes)
         .on_namespaces("flows_of_every_kind_are_shown", flows::of_every_kind)
         .on_namespaces("what_cannot_cross_resets_and_is_told", faults::refusals)
         .on_namespaces("ma6_a_right_that_went_on_leaves_no_detour", faults::no_detour)
@@ -33,9 +43,18 @@ fn main() -> ExitCode {
         .on_namespaces("redis_cli_gets_all_or_an_error", || clients::all_or_an_error(&clients::REDIS))
         .on_namespaces("curl_gets_all_or_an_error", || clients::all_or_an_error(&clients::CURL));
     if !is_full() {
-        return tests.run();
+        return tests
+            .on_namespaces("sockets_do_what_they_do_on_one_machine", || cases::play("sockets", ""))
+            .on_namespaces("rights_do_what_they_do_on_one_machine", || cases::play("rights", ""))
+            .on_namespaces("queues_are_exact_wherever_their_clients_are", || cases::play("queues", ""))
+            .run();
     }
-    tests
+    cases::all()
+        .into_iter()
+        .fold(tests, |tests, (file, case)| {
+            tests.on_namespaces(&case.clone(), move || cases::play(file, &case))
+        })
+        .on_namespaces("rp1_stubs_in_rust_and_python", clients::stubs)
         .on_namespaces("psql_gets_all_or_an_error", || clients::all_or_an_error(&clients::PSQL))
         .on_namespaces("grpc_gets_all_or_an_error", || clients::all_or_an_error(&clients::GRPC))
         .run()

@@ -98,3 +98,46 @@ pub(crate) fn system_users() {
     wait_for("the trust in n2", || ask(2, "root") == (0, "root".into()));
     assert_eq!((ask(3, "root").0, ask(2, "worker").0), (1, 1));
 }
+
+pub(crate) fn lifetimes() {
+    let lab = lab(2);
+    let (home, other) = (lab.node(1), lab.node(2));
+    let maker = start(home, "homing port queue kept --keep; exec homing port queue own");
+    for queue in ["n1/worker/kept", "n1/worker/own"] {
+        await_port(other, queue);
+        output(other, &format!("homing port send {queue} letter"));
+    }
+    output(home, &format!("kill {}", maker.pid()));
+    end(maker);
+    assert_ne!(end(start(other, "homing port recv n1/worker/own")).0, 0);
+    assert_eq!(output(other, "homing port recv n1/worker/kept"), "letter");
+}
+
+pub(crate) fn owners() {
+    let lab = lab(2);
+    let (home, other) = (lab.node(1), lab.node(2));
+    home.run(&["mkfifo", "-m", "666", "/run/homing/port/n1/roots"]).unwrap();
+    output(home, "mkfifo -m 666 $P/n1/worker/in; homing port serve mine --keep -- echo mine");
+    await_port(other, "n1/worker/mine");
+    let stranger = "setpriv --reuid 1001 --regid 1001 --clear-groups";
+    let bind = |name| {
+        format!("{stranger} python3 -c \"import socket; socket.socket(socket.AF_UNIX).bind('$P/{name}')\"")
+    };
+    let attempts = [home, other].map(|node| {
+        [
+            (node, bind("n1/worker/new")),
+            (node, bind("any/worker/new")),
+            (node, format!("{stranger} rm -f $P/n1/worker/mine")),
+        ]
+    });
+    for (node, script) in
+        attempts.into_iter().flatten().chain([(other, format!("{stranger} tee $P/n1/worker/in <<< ''"))])
+    {
+        let (_, said) = end(start_as(User::Root, node, &script));
+        assert!(said.contains("Permission denied"), "{script}: {said}");
+    }
+    assert!(end(start(other, "cat $P/n1/worker/in")).1.contains("Permission denied"));
+    end(start_as(User::Root, other, "echo x > $P/n1/roots"));
+    await_event(home, "n2 may not speak for root");
+    assert_eq!(output(other, "homing port call any/worker/mine"), "mine");
+}

@@ -1,0 +1,55 @@
+//! Direct ways, beside the same programs with their calls forwarded, and at home.
+
+use cluster_tests::lab::{Ground, Program, User, homing};
+use cluster_tests::support::cluster;
+
+use crate::ground::{Bench, PATIENCE, Result};
+use crate::sample::Sample;
+use crate::table::{Goal, Row, Section, Unit};
+
+pub(crate) fn section(bench: &Bench) -> Result<Section> {
+    // A home and three guests.
+    let lab = cluster(Ground::Namespaces, 4);
+    let (homing, size) = (homing()?, bench.pick("128", "1024"));
+    let mut samples = RUNS.map(|_| Sample::default());
+    for _ in 0..bench.pick(1, 5) {
+        for ([load, how], sample) in RUNS.iter().zip(&mut samples) {
+            let words = ["-c", include_str!("ways.py"), &homing.to_string_lossy(), load, how, size];
+            let finished = lab
+                .node(1)
+                .exec(&Program::new("python3").args(&words).user(User::Worker))?
+                .finish(PATIENCE * 3)?;
+            sample.push(
+                finished
+                    .text()
+                    .parse()
+                    .map_err(|_| format!("{load}: {}", String::from_utf8_lossy(&finished.errors)))?,
+            );
+        }
+    }
+    let [tools, tools_forwarded, blocks, blocks_forwarded, redis, redis_forwarded, redis_native] = samples;
+    let pipeline = |what, direct, forwarded| {
+        Row::new(what, Unit::MegabytesPerSecond, direct)
+            .against("forwarded", forwarded)
+            .goal(Goal::AtLeast(2.0))
+    };
+    let rows = vec![
+        pipeline("yes | head | sha256sum on three guests", tools, &tools_forwarded),
+        pipeline("three stages with calls of 64 KiB", blocks, &blocks_forwarded),
+        Row::new("a request to redis, with 20 clients at its guest", Unit::Micros, redis.clone())
+            .against("native", &redis_native)
+            .goal(Goal::AtMost(2.0)),
+        Row::new("the same", Unit::Micros, redis).against("forwarded", &redis_forwarded),
+    ];
+    Ok(Section { name: "Direct ways", rows })
+}
+
+const RUNS: [[&str; 2]; 7] = [
+    ["tools", "direct"],
+    ["tools", "forwarded"],
+    ["blocks", "direct"],
+    ["blocks", "forwarded"],
+    ["redis", "direct"],
+    ["redis", "forwarded"],
+    ["redis", "native"],
+];

@@ -1,0 +1,189 @@
+//! Direct ways between unchanged programs, and what becomes of them when something fails.
+
+use std::fs;
+use std::io::Write;
+use std::process::ChildStdin;
+
+use cluster_tests::lab::{Lab, LabNode, Running, kill};
+use cluster_tests::support::{PATIENCE, migrate, nobody_is_away, times, try_to_migrate, wait_for};
+
+use crate::ground::{await_port, await_word, end, lab, output, said, send_to, start};
+
+/// `python3 | tr | sha256sum` on three guests. The source sends single lines until it is told otherwise, and counts all.
+struct Pipeline {
+    shell: Running,
+    orders: ChildStdin,
+    /// As home knows them.
+    stages: [u32; 3],
+}
+
+impl Pipeline {
+    fn start(lab: &Lab) -> Pipeline {
+        let mut shell =
+            start(lab.node(1), "python3 -S /tmp/source.py | tr a b | sha256sum; echo ${PIPESTATUS[@]}");
+        await_word(&shell, "ready");
+        let stages = ["python3", "tr", "sha256sum"].map(|name| shell.child(name, PATIENCE).unwrap().pid);
+        stages.into_iter().zip(["n2", "n3", "n4"]).for_each(|(pid, to)| migrate(lab, pid, to));
+        let pipeline = Pipeline { orders: shell.stdin().unwrap(), shell, stages };
+        await_ways(lab, 2);
+        pipeline
+    }
+
+    /// Returns when the source has done it.
+    fn order(&mut self, line: &str) {
+        writeln!(self.orders, "{line}").unwrap();
+        await_word(&self.shell, &format!("did {line}"));
+    }
+
+    /// What home's kernel has read for the last two stages.
+    fn bytes_through_home(&self, lab: &Lab) -> String {
+        output(lab.node(1), &format!("grep rchar /proc/{{{},{}}}/io", self.stages[1], self.stages[2]))
+    }
+
+    /// The sum at its end is the last that the source has told.
+    fn ends_with(self, statuses: &str) {
+        drop(self.orders);
+        let (_, said) = end(self.shell);
+        let sum = said.lines().filter_map(|line| line.strip_prefix("sum ")).next_back().unwrap();
+        assert!(said.contains(&format!("{sum}  -")) && said.ends_with(statuses), "{said}");
+    }
+}
+
+/// Until so many pipes and connections of n1 are direct.
+#[track_caller]
+fn await_ways(lab: &Lab, count: usize) {
+    let lent = |warden: u32| {
+        let open = fs::read_dir(format!("/proc/{warden}/fd")).into_iter().flatten().flatten();
+        open.filter(|fd| fd.path().read_link().is_ok_and(|to| to.to_string_lossy().contains("pidfd"))).count()
+    };
+    wait_for("direct ways", || lab.node(1).home_wardens().into_iter().map(lent).sum::<usize>() == 4 * count);
+}
+
+pub(crate) fn pipeline() {
+    let lab = lab(4);
+    let mut pipeline = Pipeline::start(&lab);
+    await_flow(&lab, "pipe, direct 1 yes");
+    let before = pipeline.bytes_through_home(&lab);
+    pipeline.order(&format!("pour {}", times(32, 1024)));
+    assert_eq!(pipeline.bytes_through_home(&lab), before);
+    for (stage, to) in [(1, "n2"), (2, "home"), (2, "n3")] {
+        migrate(&lab, pipeline.stages[stage], to);
+    }
+    await_ways(&lab, 2);
+    pipeline.ends_with("0 0 0");
+    wait_for("the end of the wardens", || nobody_is_away(&lab) && lab.node(1).home_wardens().is_empty());
+}
+
+pub(crate) fn faults() {
+    let lab = lab(4);
+    let mut pipeline = Pipeline::start(&lab);
+    cut(lab.node(3), &format!("ip saddr {}", lab.node(2).address()));
+    pipeline.order("pour 4");
+    pipeline.ends_with("0 0 0");
+    mend(lab.node(3));
+
+    type Strike<'a> = &'a dyn Fn(&mut Pipeline);
+    let strikes: [(&str, Strike<'_>); 4] = [
+        ("137 0 0", &|pipeline| drop(output(lab.node(1), &format!("kill -9 {}", pipeline.stages[0])))),
+        ("75 0 0", &|_| lab.node(2).guest_wardens().into_iter().for_each(kill)),
+        ("137 0 0", &|pipeline| {
+            let script = format!("kill -9 $(grep TracerPid /proc/{}/status | cut -f2)", pipeline.stages[0]);
+            lab.node(1).run(&["sh", "-c", &script]).unwrap();
+        }),
+        ("0 0 0", &|pipeline| {
+            output(lab.node(1), &format!("echo outsider > /proc/{}/fd/1", pipeline.stages[0]));
+            pipeline.order("count outsider");
+        }),
+    ];
+    for (statuses, strike) in strikes {
+        let mut pipeline = Pipeline::start(&lab);
+        let reader = pipeline.stages[1];
+        pipeline.order("rest");
+        // So that bytes are on the way.
+        output(lab.node(1), &format!("kill -STOP {reader}"));
+        pipeline.order("lines 3000");
+        strike(&mut pipeline);
+        output(lab.node(1), &format!("kill -CONT {reader}"));
+        pipeline.ends_with(statuses);
+    }
+}
+
+/// Redis serves a client at home and one at its own guest, while the guest of a third is cut off.
+pub(crate) fn server() {
+    let lab = lab(3);
+    let server = start(lab.node(1), "exec redis-server --port 0 --save '' --unixsocket $P/n1/worker/cache");
+    await_port(lab.node(2), "n1/worker/cache");
+    migrate(&lab, server.pid(), "n2");
+    let [near, far] = ["n2", "n3"].map(|to| {
+        let client =
+            start(lab.node(1), &format!("exec redis-cli -s $P/n1/worker/cache -r -1 -i 0.002 incr {to}"));
+        await_word(&client, "1");
+        migrate(&lab, client.pid(), to);
+        client
+    });
+    let goes_on =
+        |client: &Running| await_word(client, &format!("\n{}\n", said(client).lines().count() + 100));
+    await_ways(&lab, 2);
+    goes_on(&far);
+    cut(lab.node(3), "meta l4proto udp");
+    let refusal = try_to_migrate(&lab, server.pid(), "home").unwrap_err();
+    assert!(refusal.contains("a program at n3 have not come home"), "{refusal}");
+    goes_on(&near);
+    assert_eq!(output(lab.node(1), "redis-cli -s $P/n1/worker/cache ping"), "PONG");
+    mend(lab.node(3));
+    for client in [near, far] {
+        goes_on(&client);
+        let all = said(&client);
+        assert!(
+            all.rsplit_once('\n')
+                .unwrap()
+                .0
+                .lines()
+                .zip(1..)
+                .all(|(line, number)| line == number.to_string()),
+            "{all}"
+        );
+    }
+}
+
+/// A relay is killed while the connection goes past it.
+pub(crate) fn between_homes() {
+    let lab = lab(3);
+    let server = start(lab.node(1), "exec redis-server --port 0 --save '' --unixsocket $P/n1/worker/cache");
+    await_port(lab.node(2), "n1/worker/cache");
+    migrate(&lab, server.pid(), "n3");
+    for victim in [2, 1] {
+        wait_for("the relays", || {
+            end(start(lab.node(2), "redis-cli -s $P/n1/worker/cache ping")).1 == "PONG"
+        });
+        let client = start(lab.node(2), PINGS);
+        await_word(&client, "PONG");
+        send_to(lab.node(2), &client, "n3");
+        await_flow(&lab, "n1/worker/cache, direct 1 no");
+        kill(lab.node(victim).relay_pid().unwrap());
+        let (code, said) = end(client);
+        assert!(code != 0 && said.contains("ConnectionResetError"), "{code}: {said}");
+    }
+}
+
+fn await_flow(lab: &Lab, columns: &str) {
+    wait_for(columns, || output(lab.node(2), "homing flows | tr -s ' '").contains(columns));
+}
+
+fn cut(node: &LabNode, packets: &str) {
+    let chain = |hook| format!("chain {hook}s {{ type filter hook {hook} priority 0; {packets} drop; }};");
+    node.run(&["nft", &format!("table inet cut {{ {} {} }}", chain("input"), chain("output"))]).unwrap();
+}
+
+fn mend(node: &LabNode) {
+    node.run(&["nft", "delete table inet cut"]).unwrap();
+}
+
+/// It ends well at a plain end of file.
+const PINGS: &str = r#"exec python3 -Sc "import contextlib, socket, time
+server = socket.socket(socket.AF_UNIX); server.connect('$P/n1/worker/cache')
+def ping():
+    with contextlib.suppress(BrokenPipeError): server.send(b'ping\n')
+    return server.recv(99)
+print(ping())
+while ping(): time.sleep(0.002)""#;
