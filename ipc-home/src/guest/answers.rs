@@ -192,8 +192,8 @@ impl Guest {
         (result, tail): (i64, &[u8]),
     ) -> Standing {
         let Ok(registers) = task.registers() else { return Standing::Lost };
-        let is_made =
-            matches!(&what, Trapped::Unborn) || matches!(&what, Trapped::Birth(birth) if birth.tid != 0);
+        let is_made = matches!(&what, Trapped::Unborn | Trapped::Returning)
+            || matches!(&what, Trapped::Birth(birth) if birth.tid != 0);
         if is_restart(result) && !is_made {
             // Home has a signal, which is here already: its handler runs first, then the call is made again.
             return running(before_call(task, &registers).and_then(|task| task.resume(Resume::Cont, 0)));
@@ -204,7 +204,11 @@ impl Guest {
                 self.enter_handler(tid, task, signal)
             }
             Trapped::Homeward => waits(task, what),
-            Trapped::Unborn => running(task.resume(Resume::Cont, 0)),
+            Trapped::Returning if is_restart(result) => {
+                self.ask_for_signals(tid);
+                waits(task, what)
+            }
+            Trapped::Unborn | Trapped::Returning => running(task.resume(Resume::Cont, 0)),
             Trapped::Birth(birth) => self.birth_granted(tid, task, *birth, result),
             Trapped::Map { addr, length, at_exit } => {
                 self.mapped_at_home(tid, task, (addr, length, at_exit), (result, SharedPart::told(tail)))

@@ -54,9 +54,13 @@ impl Guest {
     }
 
     pub(super) fn sync(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
-        let request = Request::plain(libc::SYS_getppid, [0; 6]);
-        self.ask(tid, request, Bytes::new(), Issue::First);
+        self.ask_for_signals(tid);
         Standing::Waiting(task, Waiting { kind: Kind::Synced, ..call })
+    }
+
+    /// Any call will do: it ends with a restart code for as long as a signal comes before it.
+    pub(super) fn ask_for_signals(&mut self, tid: u32) {
+        self.ask(tid, Request::plain(libc::SYS_getppid, [0; 6]), Bytes::new(), Issue::First);
     }
 
     /// Whether a signal that this mask lets through waits for the thread here.

@@ -10,7 +10,7 @@ use migration::sys::{procvm, signal};
 
 use super::effect::Effect;
 use super::memory::View;
-use super::state::Standing;
+use super::state::{Standing, Trapped};
 use super::{Guest, running};
 use crate::protocol::FromBody;
 use crate::syscall::marshal::Memory;
@@ -121,7 +121,14 @@ impl Guest {
         let at = registers.rsp.wrapping_add(MASK_IN_FRAME - 8);
         // Where a page is missing there is no frame of the kernel's.
         if View::of(process).read(at, &mut raw).is_ok() {
-            self.tell_mask(tid, u64::from_le_bytes(raw));
+            let (mask, told) =
+                (u64::from_le_bytes(raw), self.threads.get(&tid).and_then(|thread| thread.told_mask));
+            self.tell_mask(tid, mask);
+            // Home may have kept signals back, as of a handler that a move has met. They come before the program goes on, or ends.
+            if told.is_none_or(|told| told & !mask != 0) {
+                self.ask_for_signals(tid);
+                return Standing::Trapped(task, Trapped::Returning);
+            }
         }
         running(task.resume(Resume::Cont, 0))
     }

@@ -197,6 +197,8 @@ pub(super) enum Trapped {
     Birth(Box<Birth>),
     /// Home has ended what was not born here.
     Unborn,
+    /// Home has told of all signals that the end of a handler lets in.
+    Returning,
     /// Home refuses the new program; if it does not, this body ends.
     Exec,
     /// Pages of an `execve`'s strings are being fetched.
