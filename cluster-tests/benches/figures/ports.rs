@@ -1,4 +1,4 @@
-//! Ports, beside a plain socket on one node, and beside NATS with TLS and `ssh -L` between two.
+//! Ports, beside a plain socket on one node, and beside NATS with TLS, Erlang without it and `ssh -L` between two.
 
 use std::path::Path;
 
@@ -12,9 +12,12 @@ use crate::table::{Goal, Row, Section, Unit};
 
 /// All servers are at n1.
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
-    if ["/usr/sbin/nats-server", "/usr/sbin/sshd"].iter().any(|peer| !Path::new(peer).exists()) {
+    if ["/usr/sbin/nats-server", "/usr/sbin/sshd", "/usr/bin/erl"]
+        .iter()
+        .any(|peer| !Path::new(peer).exists())
+    {
         return Ok(Section {
-            name: "Ports: install nats-server and openssh-server for them",
+            name: "Ports: install nats-server, openssh-server and erlang-base for them",
             rows: Vec::new(),
         });
     }
@@ -39,7 +42,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         &format!("{ip}:4222"),
     ]))?;
     let figure = |node, words: &str| -> Result<f64> {
-        let finished = start(node, User::Worker, &format!("$peer {words}"))?.finish(PATIENCE)?;
+        let finished = start(node, User::Worker, words)?.finish(PATIENCE)?;
         Ok(finished
             .text()
             .parse()
@@ -51,13 +54,14 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
             sample.push(figure(*node, words)?);
         }
     }
-    flood.push(figure(2, "flood $P/sleeper")?);
-    let [near, plain, far, nats, bulk, ssh] = samples;
+    flood.push(figure(2, "$peer flood $P/sleeper")?);
+    let [near, plain, far, nats, bulk, ssh, erlang] = samples;
     let rows = vec![
         Row::new("request and reply on one node", Unit::Micros, near).against("seqpacket", &plain),
-        Row::new("request and reply between two", Unit::Micros, far)
+        Row::new("request and reply between two", Unit::Micros, far.clone())
             .against("NATS", &nats)
             .goal(Goal::AtMost(1.0)),
+        Row::new("the same", Unit::Micros, far).against("Erlang", &erlang),
         Row::new("bulk between two", Unit::MegabytesPerSecond, bulk)
             .against("ssh -L", &ssh)
             .goal(Goal::AtLeast(1.0)),
@@ -77,7 +81,13 @@ fn hand_out_keys(bench: &Bench) -> Result<()> {
 }
 
 /// Each with what succeeds at n2 once it serves.
-const SERVERS: [(usize, User, &str, &str); 7] = [
+const SERVERS: [(usize, User, &str, &str); 8] = [
+    (
+        1,
+        User::Worker,
+        "env HOME=/tmp erl -noinput -setcookie c -name echo@$ip -eval 'register(echo, self()), (fun E() -> receive {P, M} -> P ! M, E() end end)().'",
+        "bash -c \": < /dev/tcp/$ip/4369\"",
+    ),
     (1, User::Worker, "$peer answer /tmp/plain", "true"),
     (1, User::Worker, "$peer answer $P/echo", "test -S $P/echo"),
     (1, User::Worker, "$peer oversleep $P/sleeper", "test -S $P/sleeper"),
@@ -102,11 +112,9 @@ const SERVERS: [(usize, User, &str, &str); 7] = [
     ),
 ];
 
-const CLIENTS: [(usize, &str); 6] = [
-    (1, "ask $P/echo"),
-    (1, "ask /tmp/plain"),
-    (2, "ask $P/echo"),
-    (2, "nats-ask $ip:4222"),
-    (2, "pour $P/sink"),
-    (2, "pour /tmp/tunnel"),
+const CLIENTS: [(usize, &str); 7] = [
+(1, "$peer ask $P/echo"), (1, "$peer ask /tmp/plain"), (2, "$peer ask $P/echo"), (2, "$peer nats-ask $ip:4222"), (2, "$peer pour $P/sink"), (2, "$peer pour /tmp/tunnel"),
+(2, "env HOME=/tmp erl -noinput -setcookie c -name ask$$@127.0.0.1 -eval \"
+            Ask = fun(_) -> {echo, 'echo@$ip'} ! {self(), <<0:512>>}, receive _ -> ok end end, Ask(0),
+            {Micros, _} = timer:tc(lists, foreach, [Ask, lists:seq(1, 5000)]), io:write(Micros / 5000), halt().\""),
 ];

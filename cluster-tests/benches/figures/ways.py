@@ -2,6 +2,8 @@
 import hashlib, os, socket, subprocess, sys, time
 
 HOMING, LOAD, HOW, MEBIBYTES = *sys.argv[1:4], int(sys.argv[4])
+if HOW == "forwarded":
+    MEBIBYTES //= 8
 STAGES = {
     "tools": ["yes", f"head -c {MEBIBYTES}M", "sha256sum"],
     "blocks": [
@@ -40,7 +42,7 @@ def redis():
     server = start("redis-server --port 0 --save '' --unixsocket /tmp/redis", "n2")
     os.write(opener, b"\n")
     next(line for line in server.stdout if b"ready to accept" in line.lower())
-    requests = MEBIBYTES * (20 if HOW == "forwarded" else 200)
+    requests = MEBIBYTES * 50
     client = start(f"redis-benchmark -s /tmp/redis -c 20 -t get -n {requests} --csv", "n2")
     os.close(opener)
     print(1e6 / float(client.communicate()[0].split()[-1].split(b'"')[3]))

@@ -12,7 +12,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let lab = cluster(Ground::Namespaces, 4);
     let (homing, size) = (homing()?, bench.pick("128", "1024"));
     let mut samples = RUNS.map(|_| Sample::default());
-    for _ in 0..bench.pick(1, 5) {
+    for _ in 0..bench.pick(1, 3) {
         for ([load, how], sample) in RUNS.iter().zip(&mut samples) {
             let words = ["-c", include_str!("ways.py"), &homing.to_string_lossy(), load, how, size];
             let finished = lab

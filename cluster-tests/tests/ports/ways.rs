@@ -31,8 +31,10 @@ impl Pipeline {
 
     /// Returns when the source has done it.
     fn order(&mut self, line: &str) {
+        let done = || said(&self.shell).matches("did ").count();
+        let before = done();
         writeln!(self.orders, "{line}").unwrap();
-        await_word(&self.shell, &format!("did {line}"));
+        wait_for(line, || done() > before);
     }
 
     /// What home's kernel has read for the last two stages.
@@ -64,7 +66,7 @@ pub(crate) fn pipeline() {
     let mut pipeline = Pipeline::start(&lab);
     await_flow(&lab, "pipe, direct 1 yes");
     let before = pipeline.bytes_through_home(&lab);
-    pipeline.order(&format!("pour {}", times(32, 1024)));
+    (0..times(1, 32)).for_each(|_| pipeline.order("pour 32"));
     assert_eq!(pipeline.bytes_through_home(&lab), before);
     for (stage, to) in [(1, "n2"), (2, "home"), (2, "n3")] {
         migrate(&lab, pipeline.stages[stage], to);
