@@ -58,7 +58,10 @@ pub(super) async fn keep(relay: &Rc<Relay>) {
             let _ = path.ancestors().skip(1).try_for_each(|directory| fs::remove_dir(root.join(directory)));
         }
         let mut patience = Duration::MAX;
-        for (path, file) in wanted {
+        // Whoever finds a link finds its server alive.
+        let (links, others): (Vec<_>, Vec<_>) =
+            wanted.into_iter().partition(|(_, file)| matches!(file, File::Link(_)));
+        for (path, file) in others.into_iter().chain(links) {
             let done = match (made.get_mut(&path), &file) {
                 (Some((former, _)), _) if *former == file => continue,
                 (Some((File::Socket(former_home, former), served)), File::Socket(home, port))
