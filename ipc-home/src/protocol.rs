@@ -159,6 +159,8 @@ pub enum ToBody {
     },
     /// This way is being folded for something that the next message may tell of. Home's order comes on another stream, maybe later.
     Fold(WayId),
+    /// The next message gives the process another descriptor of this way's pipe, which it must not use before the way is folded.
+    Reopened(WayId),
 }
 
 impl ToBody {

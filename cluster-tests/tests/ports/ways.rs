@@ -123,9 +123,13 @@ pub(crate) fn server() {
         migrate(&lab, client.pid(), to);
         client
     });
-    let goes_on =
-        |client: &Running| await_word(client, &format!("\n{}\n", said(client).lines().count() + 100));
+
     await_ways(&lab, 2);
+    let monitor = start(lab.node(1), "exec redis-cli -s $P/n1/worker/cache monitor");
+    await_word(&monitor, "OK");
+    // Redis writes to this one all the time, and has epoll watch for room when it cannot.
+    migrate(&lab, monitor.pid(), "n3");
+    await_ways(&lab, 3);
     goes_on(&far);
     cut(lab.node(3), "meta l4proto udp");
     let refusal = try_to_migrate(&lab, server.pid(), "home").unwrap_err();
@@ -133,6 +137,8 @@ pub(crate) fn server() {
     goes_on(&near);
     assert_eq!(output(lab.node(1), "redis-cli -s $P/n1/worker/cache ping"), "PONG");
     mend(lab.node(3));
+    output(lab.node(1), "redis-cli -s $P/n1/worker/cache echo mended");
+    await_word(&monitor, "mended");
     for client in [near, far] {
         goes_on(&client);
         let all = said(&client);
@@ -146,6 +152,11 @@ pub(crate) fn server() {
             "{all}"
         );
     }
+}
+
+#[track_caller]
+fn goes_on(client: &Running) {
+    await_word(client, &format!("\n{}\n", said(client).lines().count() + 100));
 }
 
 /// A relay is killed while the connection goes past it.

@@ -177,7 +177,7 @@ impl Deputy {
         if call.shares_file && result >= 0 {
             self.effects.push_back(Effect::Mapped { pid: thread.pid });
         }
-        self.effects.extend(opened(thread.pid, call.nr, result).map(Effect::Opened));
+        self.effects.extend(opened(thread.pid, call.nr, result).map(|new| Effect::Opened(tid, new)));
         let base = self.foothold.slot(thread.slot);
         let collected = call.placed.as_ref().map_or_else(
             || Ok(Vec::new()),

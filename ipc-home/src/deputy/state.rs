@@ -110,8 +110,8 @@ pub enum Effect {
         /// The process.
         pid: u32,
     },
-    /// A process has opened a file, and is about to hear of it.
-    Opened(Descriptor),
+    /// This thread has opened a file, and is about to hear of it.
+    Opened(u32, Descriptor),
     /// A thread has a new program image; nothing of it has run yet.
     Exec {
         /// The process, and from now on the thread's id.

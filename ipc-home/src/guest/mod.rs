@@ -253,6 +253,7 @@ impl Guest {
             ToBody::ComeHome { seq } => self.sent_home(tid, seq),
             ToBody::Signal { number, info } => self.signal(tid, number, &info),
             ToBody::Fold(way) => self.ways().fold(way),
+            ToBody::Reopened(way) => self.close_gates_of(thread.pid, way),
             ToBody::Stop => {
                 let _ = outer.map(|outer| signal::kill(outer, libc::SIGSTOP));
             }

@@ -120,6 +120,10 @@ impl Loan {
                 let is_news = !std::mem::replace(&mut self.listens, true);
                 return is_news.then_some(LoanAction::Say(Word::Listens(port)));
             }
+            LoanEvent::Guest(Some(Report::Watches(watches))) => {
+                self.content.as_mut().filter(|_| self.step == Step::AwaitingPartner)?.watches = watches;
+                return Some(LoanAction::Order(Order::Noted));
+            }
             LoanEvent::Guest(last) => {
                 self.has_guest_ended = true;
                 match last {

@@ -85,6 +85,8 @@ pub enum Order {
     Fold,
     /// Forward them again.
     Folded,
+    /// The `Watches` have come in time.
+    Noted,
 }
 
 /// From a guest to its home.
@@ -101,6 +103,8 @@ pub enum Report {
         /// How many reads and writes it has answered.
         calls: u64,
     },
+    /// These replace those of the rest, unless that is poured already.
+    Watches(Vec<Watch>),
 }
 
 /// From one home warden to the other, or through two relays: none of these may grow.

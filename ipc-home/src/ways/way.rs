@@ -33,6 +33,8 @@ pub(crate) struct Way {
     pub(crate) inbound: Queue,
     pub(crate) outbound: Queue,
     pub(crate) watches: Vec<Watch>,
+    /// Home has yet to give them, or to say that it has their last change.
+    pub(crate) awaits_watches: bool,
     pub(super) calls: u64,
     /// What it would wait for: one for each reply, and one for as many bytes as the way holds.
     pub(super) round_trips: f64,
@@ -55,6 +57,7 @@ impl Way {
             partner,
             phase: Phase::Linking,
             watches: Vec::new(),
+            awaits_watches: true,
             calls: 0,
             round_trips: 0.0,
             has_asked: false,
@@ -68,7 +71,7 @@ impl Way {
     pub(super) fn fill(&mut self, content: Content) {
         self.inbound.push(&content.inbound.bytes);
         self.outbound.push(&content.outbound.bytes);
-        self.watches = content.watches;
+        (self.watches, self.awaits_watches) = (content.watches, false);
         self.phase = if self.is_partner_open { Phase::Open } else { Phase::Filled };
     }
 
@@ -87,7 +90,7 @@ impl Way {
         let content = (self.phase >= Phase::Filled).then(|| Content {
             inbound: self.inbound.stretch(),
             outbound: self.outbound.stretch(),
-            watches: std::mem::take(&mut self.watches),
+            watches: self.watches.clone(),
         });
         self.phase = Phase::Folding;
         Some(Report::Rest { content, calls: self.calls })

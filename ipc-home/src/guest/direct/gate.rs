@@ -48,6 +48,17 @@ impl Guest {
         }
     }
 
+    /// For all threads of a process.
+    pub(in crate::guest) fn close_gates_of(&mut self, pid: u32, way: WayId) {
+        let threads = self
+            .threads
+            .iter()
+            .filter(|(_, thread)| thread.pid == pid && self.direct.ways.get(way).is_some());
+        for tid in threads.map(|(tid, _)| *tid).collect::<Vec<_>>() {
+            self.close_gate(tid, vec![way], false);
+        }
+    }
+
     /// Folds these ways before home hears of the thread again.
     pub(super) fn close_gate(&mut self, tid: u32, ways: Vec<WayId>, tells_others: bool) {
         ways.iter().for_each(|id| self.direct.ways.fold(*id));

@@ -56,6 +56,8 @@ pub(super) struct Progress {
     barrier: Option<Vec<Probe>>,
     /// For the room that it has missed.
     probes: Option<Vec<Probe>>,
+    /// Those of a stalled way: the call ends when home has noted that, or is made there if it came too late.
+    has_changed_watches: bool,
     question: Option<Question>,
     reply: Option<Reply>,
 }
@@ -144,7 +146,9 @@ impl Guest {
         let may_end = match outcome {
             Outcome::Done(_) => false,
             Outcome::Home(_) | Outcome::Missing(_) => has_waited,
-            Outcome::Sleeps(_) | Outcome::Pending => !progress.takes_events(),
+            Outcome::Sleeps(_) | Outcome::Pending => {
+                !progress.takes_events() && !progress.has_changed_watches
+            }
         };
         if may_end
             && self.threads.get(&tid).is_some_and(|thread| thread.was_woken && is_due_a_signal(thread.outer))
@@ -190,7 +194,7 @@ impl Guest {
             // Home may have made it before the last move.
             usage if call.is_open => Outcome::Home(usage.ways()),
             Usage::Transfer(transfer) => transfer.attempt(ways, &view, &mut call.moved, progress),
-            Usage::Control(control) => control.attempt(ways),
+            Usage::Control(control) => control.attempt(ways, progress),
             Usage::Poll(poll) => return self.poll(tid, &poll, deadline(call), progress),
             Usage::Other(ways) => progress.taken_events().map_or(Outcome::Home(ways), Outcome::Done),
         };

@@ -168,8 +168,15 @@ impl Control {
         })
     }
 
-    pub(super) fn attempt(&self, ways: &mut Ways) -> Outcome {
-        let Some(watches) = ways.change_watches(self.way) else { return Outcome::Pending };
+    pub(super) fn attempt(&self, ways: &mut Ways, progress: &mut Progress) -> Outcome {
+        let way = ways
+            .get(self.way)
+            .filter(|way| matches!(way.phase, Phase::Open | Phase::Stalled) && !way.awaits_watches);
+        let Some(way) = way else { return Outcome::Pending };
+        if progress.has_changed_watches {
+            return Outcome::Done(0);
+        }
+        let (mut watches, is_open) = (way.watches.clone(), way.phase == Phase::Open);
         let known =
             watches.iter().position(|watch| (watch.epoll, watch.fd) == (self.watch.epoll, self.watch.fd));
         match (self.operation, known) {
@@ -179,7 +186,9 @@ impl Control {
             (libc::EPOLL_CTL_MOD, Some(at)) => watches[at] = self.watch,
             (_, Some(at)) => drop(watches.remove(at)),
         }
-        Outcome::Done(0)
+        ways.set_watches(self.way, watches);
+        progress.has_changed_watches = true;
+        if is_open { Outcome::Done(0) } else { Outcome::Pending }
     }
 }
 

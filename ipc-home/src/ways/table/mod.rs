@@ -77,6 +77,7 @@ impl Ways {
                 self.outputs
                     .extend(way.map(|way| Output::Dial(way.partner.key, (way.partner.ip, port).into())));
             }
+            Order::Noted => self.ways.get_mut(&id).into_iter().for_each(|way| way.awaits_watches = false),
             Order::Fold => self.fold(id),
             Order::Folded => {
                 self.ways.remove(&id);
@@ -170,11 +171,12 @@ impl Ways {
         self.ways.get(&id)
     }
 
-    /// Of one that is open.
-    pub(crate) fn change_watches(&mut self, id: WayId) -> Option<&mut Vec<Watch>> {
-        let way = self.ways.get_mut(&id).filter(|way| way.phase == Phase::Open)?;
-        self.has_changed = true;
-        Some(&mut way.watches)
+    /// Of one that is open or stalled.
+    pub(crate) fn set_watches(&mut self, id: WayId, watches: Vec<Watch>) {
+        let Some(way) = self.ways.get_mut(&id) else { return };
+        way.awaits_watches = way.phase == Phase::Stalled;
+        self.outputs.extend(way.awaits_watches.then(|| Output::Report(id, Report::Watches(watches.clone()))));
+        (way.watches, self.has_changed) = (watches, true);
     }
 
     /// The family has learnt something at home.

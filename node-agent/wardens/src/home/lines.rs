@@ -154,7 +154,11 @@ impl HomeWarden {
             // The next guest asks again, and is answered from the last reply and told the signals.
             None if matches!(
                 message,
-                ToBody::Return { .. } | ToBody::ComeHome { .. } | ToBody::Signal { .. } | ToBody::Fold(_)
+                ToBody::Return { .. }
+                    | ToBody::ComeHome { .. }
+                    | ToBody::Signal { .. }
+                    | ToBody::Fold(_)
+                    | ToBody::Reopened(_)
             ) => {}
             // It is stopped or goes on: only the last word of that counts.
             None => drop(self.lines.early.to_body.insert(tid, message)),
@@ -179,7 +183,11 @@ impl HomeWarden {
                     self.lines.begin_program(pid);
                     self.programs.add(pid, task);
                 }
-                Effect::Opened(descriptor) => self.opened(descriptor),
+                Effect::Opened(tid, descriptor) => {
+                    for way in self.fold_ways_of(descriptor) {
+                        self.tell_thread(tid, ToBody::Reopened(way), Bytes::new());
+                    }
+                }
                 Effect::Mapped { pid } => self.keep_new_files(pid),
                 Effect::Silent { tid } => {
                     self.hang_up(tid);

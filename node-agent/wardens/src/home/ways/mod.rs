@@ -116,14 +116,13 @@ impl HomeWarden {
     }
 
     /// The family has a new descriptor, maybe of what is lent.
-    pub(super) fn opened(&mut self, descriptor: Descriptor) {
-        if !self.loans.lent.is_empty()
-            && let Some(open) = open_as(descriptor)
-        {
-            self.fold_where(|lent| {
-                lent.found.as_ref().is_some_and(|found| [found.open, found.opposite].contains(&open))
-            });
-        }
+    pub(super) fn fold_ways_of(&mut self, descriptor: Descriptor) -> Vec<WayId> {
+        let open = if self.loans.lent.is_empty() { None } else { open_as(descriptor) };
+        let is_of_it = |lent: &Lent| {
+            lent.found.as_ref().is_some_and(|found| [found.open, found.opposite].map(Some).contains(&open))
+        };
+        self.fold_where(is_of_it);
+        self.ways_where(is_of_it)
     }
 
     /// The ways that a thread must not use once it has heard from home now: it may have waited for its partner's death.
