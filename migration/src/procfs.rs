@@ -1,5 +1,9 @@
 //! Reading `/proc/PID`: maps, smaps flags, stat, status.
 
+mod signals;
+
+pub use signals::{Signals, signal_set, signals};
+
 use std::collections::HashMap;
 use std::fs;
 use std::io;
@@ -141,14 +145,6 @@ pub fn parse_status<'a>(text: &'a str, key: &str) -> Option<&'a str> {
 /// As [`status_value`].
 pub fn state(task: &str) -> io::Result<char> {
     status_value(task, "State")?.chars().next().ok_or_else(bad)
-}
-
-/// A signal set of `/proc/PID/status` (`SigBlk`, `SigCgt`, ...), bit n-1 for signal n.
-///
-/// # Errors
-/// When it cannot be read.
-pub fn signal_set(task: &str, key: &str) -> io::Result<u64> {
-    u64::from_str_radix(&status_value(task, key)?, 16).map_err(|_| bad())
 }
 
 /// The thread ids of a process, in ascending order; the leader's is the pid.

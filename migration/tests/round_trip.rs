@@ -383,7 +383,7 @@ fn goes_out_and_home(shell: &Child) {
     let task = homecoming::lay_out(pid, leader.task, (&image.layout, &[]), foothold, &mut staging, &waiter);
     shadows.insert(0, ShadowThread { task: task.expect("mappings"), ..leader });
     copy_pages(outer, &memory_of(pid), None, &image, Changed::Written, [foothold.code()].into_iter());
-    homecoming::let_go(&image, shadows, foothold, &waiter).expect("a return");
+    homecoming::let_go(image, shadows, foothold, &waiter).expect("a return");
     println!("home: {:?}", started.elapsed());
     drop(family);
     assert_eq!(traces(pid), before);

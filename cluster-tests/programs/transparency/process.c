@@ -102,26 +102,6 @@ CASE(name_of_a_thread)
     NEED(pthread_create(&other, NULL, show_name, NULL) == 0 && pthread_join(other, NULL) == 0);
 }
 
-static void show_signal(int number, siginfo_t *info, void *context)
-{
-    static int is_later;
-
-    (void)context;
-    printf("signal %d, code %d, value %d, own %d\n", number, info->si_code, info->si_int, info->si_pid == getpid());
-    if (!is_later++)
-        EVERYWHERE NEED(sigqueue(getpid(), number, (union sigval){.sival_int = 10 + stop}) == 0);
-}
-
-/* They wait while a handler runs: at the guest, where they are sent, and through two moves. */
-CASE(pending_signals)
-{
-    struct sigaction action = {.sa_sigaction = show_signal, .sa_flags = SA_SIGINFO};
-
-    NEED(sigaction(SIGRTMIN, &action, NULL) == 0);
-    station();
-    NEED(sigqueue(getpid(), SIGRTMIN, (union sigval){.sival_int = 1}) == 0);
-}
-
 static long micros(clockid_t clock)
 {
     struct timespec now;

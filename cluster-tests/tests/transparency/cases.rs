@@ -64,10 +64,14 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("large_stack", Moves),
     ("affinity_and_policy", Moves),
     ("name_of_a_thread", Moves),
-    ("pending_signals", Moves),
     ("masks_that_change_at_a_move", Moves),
     ("own_processor_time", Moves),
     ("processor_time_never_steps_back", Moves),
     ("time_of_children", Moves),
     ("permitted_registers", Moves),
+    // signals.c
+    ("pending_signals", Moves),
+    ("order_of_signals_for_the_process", Moves),
+    ("order_of_signals_for_a_thread", Moves),
+    ("thousands_of_signals_that_wait", Moves),
 ];

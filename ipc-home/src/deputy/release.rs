@@ -7,10 +7,10 @@ use crate::syscall::rest::needs_memory;
 use bytes::Bytes;
 use migration::leave::deputize::ShadowThread;
 use migration::process::tracee::{Stopped, TraceError};
-use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers, SigInfo};
+use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use migration::sys::signal;
 use migration::sys::wait::Event;
-use migration::travel::image::{FamilyImage, ProcessImage, SignalAction};
+use migration::travel::image::{FamilyImage, SignalAction};
 
 use super::Deputy;
 use super::halt::still_running;
@@ -143,30 +143,6 @@ impl Deputy {
     pub fn tell_all_again(&mut self) {
         let tids: Vec<u32> = self.threads.keys().copied().collect();
         tids.into_iter().for_each(|tid| self.tell_again(tid));
-    }
-
-    /// Adds the signals that no body has heard of, and those that were held since the recall, to the threads that they
-    /// were for.
-    pub fn hand_over_signals(&mut self, image: &mut ProcessImage) {
-        // By these a guest warden mirrors job control, which is home's kernel's. A body cannot see who has sent them.
-        let is_mirrored = |info: SigInfo| {
-            matches!(
-                (info.signo(), info.code(), info.sender()),
-                (libc::SIGSTOP | libc::SIGCONT, libc::SI_USER, 0)
-            )
-        };
-        image.pending.retain(|info| info.first_chunk().is_some_and(|raw| !is_mirrored(SigInfo(*raw))));
-        let is_alone = image.threads.len() == 1;
-        for thread in &mut image.threads {
-            let unheard =
-                self.threads.get_mut(&thread.tid).into_iter().flat_map(|shadow| shadow.unheard.drain(..));
-            for info in unheard.map(|(_, info)| info).chain(self.held.remove(&thread.tid).unwrap_or_default())
-            {
-                // In the queue that a guest would have chosen.
-                let is_for_process = info.first_chunk().is_some_and(|raw| SigInfo(*raw).is_for_process());
-                if is_alone && is_for_process { &mut image.pending } else { &mut thread.pending }.push(info);
-            }
-        }
     }
 
     /// A call that came too late is issued again by its own thread at home. Should the family not come home after all,

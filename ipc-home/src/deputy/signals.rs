@@ -2,8 +2,10 @@
 
 use crate::syscall::at_home::leaks_interruption;
 use bytes::Bytes;
+use migration::back::signals::{have_room, real_time};
 use migration::process::tracee::Stopped;
-use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume};
+use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume, SigInfo};
+use migration::travel::image::{FamilyImage, ProcessImage};
 
 use super::Deputy;
 use super::descriptors::file_class;
@@ -52,6 +54,51 @@ impl Deputy {
         for (number, info) in &thread.unheard {
             let message = ToBody::Signal { number: *number, info: info.clone() };
             self.effects.push_back(Effect::Send { tid, message, tail: Bytes::new() });
+        }
+    }
+
+    /// Whether the signals that a family brings home can be queued there: it would end for one that cannot.
+    ///
+    /// # Errors
+    /// The reason, for users.
+    pub fn check_room_for_signals(&self, family: &FamilyImage) -> Result<(), String> {
+        let unheard = self.threads.values().flat_map(|thread| &thread.unheard).map(|(_, info)| info);
+        let captured = family.processes.iter().flat_map(|process| {
+            process.threads.iter().flat_map(|thread| &thread.pending).chain(&process.pending)
+        });
+        let all = captured.chain(unheard).chain(self.held.values().flatten());
+        let count = all.filter(|info| real_time([*info]) != 0).count();
+        // The limit is a user's. A process that is gone needs no room.
+        if count > 0 && self.pids().any(|pid| have_room(pid, count).is_ok_and(|has_room| !has_room)) {
+            return Err(
+                "its queue of signals is nearly full (ulimit -i); try again when it has handled them"
+                    .to_owned(),
+            );
+        }
+        Ok(())
+    }
+
+    /// Adds the signals that no body has heard of, and those that were held since the recall, to the threads that they
+    /// were for.
+    pub fn hand_over_signals(&mut self, image: &mut ProcessImage) {
+        // By these a guest warden mirrors job control, which is home's kernel's. A body cannot see who has sent them.
+        let is_mirrored = |info: SigInfo| {
+            matches!(
+                (info.signo(), info.code(), info.sender()),
+                (libc::SIGSTOP | libc::SIGCONT, libc::SI_USER, 0)
+            )
+        };
+        image.pending.retain(|info| SigInfo::of(info).is_some_and(|info| !is_mirrored(info)));
+        let is_alone = image.threads.len() == 1;
+        for thread in &mut image.threads {
+            let unheard =
+                self.threads.get_mut(&thread.tid).into_iter().flat_map(|shadow| shadow.unheard.drain(..));
+            for info in unheard.map(|(_, info)| info).chain(self.held.remove(&thread.tid).unwrap_or_default())
+            {
+                // In the queue that a guest would have chosen.
+                let is_for_process = SigInfo::of(&info).is_some_and(|info| info.is_for_process());
+                if is_alone && is_for_process { &mut image.pending } else { &mut thread.pending }.push(info);
+            }
         }
     }
 

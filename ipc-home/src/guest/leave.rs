@@ -201,8 +201,7 @@ impl Guest {
     /// What is still in a queue travels as home has told it. The move may yet be called off, so both are kept.
     fn as_told(&self, pending: &mut [Vec<u8>]) {
         for queued in pending {
-            let info = <[u8; 128]>::try_from(queued.as_slice()).ok().map(SigInfo);
-            if let Some(told) = info.and_then(|info| original(&self.signals, &info).copied()) {
+            if let Some(told) = SigInfo::of(queued).and_then(|info| original(&self.signals, &info).copied()) {
                 *queued = told.0.to_vec();
             }
         }

@@ -1,9 +1,14 @@
 //! Signal masks and actions: set here, and mirrored at home, whose kernel chooses what becomes of a signal.
+//!
+//! Home is not told what a handler blocks, so real-time signals that come faster than they are handled would pile up here, where no
+//! sender is told of a full queue and a move has no room for them. Their number is then *kept at home*: it is in the mask there until
+//! none of them waits here. The program cannot tell, since it blocks that number whenever it runs while one waits.
 
 use bytes::Bytes;
 use migration::process::tracee::Running;
-use migration::procfs;
+use migration::procfs::{self, Signals};
 use migration::sys::seccomp::Answer;
+use migration::sys::signal::{REAL_TIME, bit};
 use migration::travel::image::SignalAction;
 
 use super::memory::View;
@@ -19,7 +24,68 @@ impl Guest {
         if args[1] != 0 && View::of(process).read(args[1], &mut raw).is_ok() {
             let action = SignalAction::from_bytes(&raw);
             self.send(tid, FromBody::Action(low_i32(args[0]), action), Bytes::new());
+            if action.handler == libc::SIG_IGN as u64 {
+                self.was_discarded(tid, low_i32(args[0]));
+            }
         }
+    }
+
+    /// A signal from home waits here.
+    pub(super) fn was_queued(&mut self, tid: u32, number: i32) {
+        let Some(thread) = self.threads.get_mut(&tid).filter(|_| is_real_time(number)) else { return };
+        thread.backlog += 1;
+        if thread.backlog >= BACKLOG_MAX {
+            let mask = thread.told_mask.unwrap_or_else(|| signals(thread.outer).blocked);
+            let kept = thread.kept_at_home | bit(number);
+            self.tell_mask(tid, mask, kept);
+        }
+    }
+
+    /// One waits no longer.
+    pub(super) fn was_taken(&mut self, tid: u32, number: i32) {
+        if let Some(thread) = self.threads.get_mut(&tid).filter(|_| is_real_time(number)) {
+            thread.backlog = thread.backlog.saturating_sub(1);
+        }
+    }
+
+    /// None of this number waits for any thread of the process, and no handler will end for it.
+    fn was_discarded(&mut self, tid: u32, number: i32) {
+        let Some(pid) = self.threads.get(&tid).filter(|_| is_real_time(number)).map(|thread| thread.pid)
+        else {
+            return;
+        };
+        let own = self.threads.iter().filter(|(_, thread)| thread.pid == pid);
+        let masks: Vec<_> =
+            own.filter_map(|(tid, thread)| Some((*tid, thread.told_mask?, thread.kept_at_home))).collect();
+        for (tid, mask, kept) in masks {
+            self.tell_mask(tid, mask, kept & !bit(number));
+        }
+    }
+
+    /// A thread gets this mask. True if home may have signals for it that it has not let through so far.
+    pub(super) fn mirror_mask(&mut self, tid: u32, mask: u64) -> bool {
+        let Some(thread) = self.threads.get(&tid) else { return false };
+        let mut kept = thread.kept_at_home;
+        if kept != 0 {
+            // Another thread may take what waits for the process.
+            let here = signals(thread.outer);
+            kept &= if self.thread_count(thread.pid) == 1 { here.waiting() } else { here.for_thread };
+        }
+        self.tell_mask(tid, mask, kept)
+    }
+
+    /// Tells home a thread's mask, unless that knows it. Returns as [`Guest::mirror_mask`].
+    fn tell_mask(&mut self, tid: u32, mask: u64, kept: u64) -> bool {
+        let Some(thread) = self.threads.get_mut(&tid) else { return false };
+        let (former, present) = (thread.told_mask.map(|told| told | thread.kept_at_home), mask | kept);
+        if thread.kept_at_home & !kept != 0 {
+            thread.backlog = 0;
+        }
+        (thread.told_mask, thread.kept_at_home) = (Some(mask), kept);
+        if former != Some(present) {
+            self.send(tid, FromBody::Mask(present), Bytes::new());
+        }
+        former.is_none_or(|former| former & !present != 0)
     }
 
     /// A mask that only grows is mirrored on the way; one that lets signals in waits until home has said which.
@@ -33,20 +99,19 @@ impl Guest {
         if set == 0 || !is_valid || View::of(process).read(set, &mut raw).is_err() {
             return self.answer(tid, task, id, Answer::Continue);
         }
-        let outer = process.outer;
-        let now = self.threads.get(&tid).map_or(0, |thread| thread.outer);
-        let now = procfs::signal_set(&format!("{outer}/task/{now}"), "SigBlk").unwrap_or(0);
+        let Some(thread) = self.threads.get(&tid) else { return Standing::Lost };
+        let now = signals(thread.outer).blocked;
         let given = u64::from_le_bytes(raw);
         let wanted = match low_i32(how) {
             libc::SIG_BLOCK => now | given,
             libc::SIG_UNBLOCK => now & !given,
             _ => given,
         };
-        let told = self.threads.get(&tid).and_then(|thread| thread.told_mask).unwrap_or(now);
+        let told = thread.told_mask.unwrap_or(now) | thread.kept_at_home;
         if wanted == now && wanted == told {
             return self.answer(tid, task, id, Answer::Continue);
         }
-        self.tell_mask(tid, wanted);
+        self.mirror_mask(tid, wanted);
         if (now | told) & !wanted == 0 {
             return self.answer(tid, task, id, Answer::Continue);
         }
@@ -65,20 +130,25 @@ impl Guest {
 
     /// Whether a signal that this mask lets through waits for the thread here.
     pub(super) fn has_pending(&self, tid: u32, mask: u64) -> bool {
-        self.threads
-            .get(&tid)
-            .is_some_and(|thread| pending(thread.outer).is_some_and(|(waiting, _)| waiting & !mask != 0))
+        self.threads.get(&tid).is_some_and(|thread| signals(thread.outer).waiting() & !mask != 0)
     }
 }
 
 /// Whether a signal waits for a thread that does not block it.
 pub(super) fn is_due_a_signal(outer: u32) -> bool {
-    pending(outer).is_some_and(|(waiting, blocked)| waiting & !blocked != 0)
+    let signals = signals(outer);
+    signals.waiting() & !signals.blocked != 0
 }
 
-/// The signals that wait for a thread or its process, and those that it blocks.
-fn pending(outer: u32) -> Option<(u64, u64)> {
-    let status = procfs::text(format!("/proc/{outer}/status")).ok()?;
-    let set = |key| u64::from_str_radix(procfs::parse_status(&status, key)?, 16).ok();
-    Some((set("SigPnd")? | set("ShdPnd")?, set("SigBlk")?))
+/// A thread that is gone has none.
+fn signals(outer: u32) -> Signals {
+    procfs::signals(outer).unwrap_or_default()
 }
+
+/// Of any number that a program may name.
+fn is_real_time(number: i32) -> bool {
+    (1..=64).contains(&number) && bit(number) & REAL_TIME != 0
+}
+
+/// Real-time signals that wait here for one thread, beside those that home has sent before it hears of that.
+const BACKLOG_MAX: usize = 64;

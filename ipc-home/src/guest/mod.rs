@@ -171,6 +171,7 @@ impl Guest {
                 adopted.interrupted_at_home = answers::is_interrupted(&seen.registers);
                 adopted.again = Again::of(&seen.registers, seen.rest, seen.moved);
                 adopted.signals = seen.signals;
+                adopted.backlog = seen.pending.len() + image.pending.len();
             }
             self.threads.insert(tid, adopted);
         }

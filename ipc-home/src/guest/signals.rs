@@ -25,7 +25,7 @@ impl Guest {
             }
             return;
         }
-        let Ok(bytes) = <[u8; 128]>::try_from(raw) else { return };
+        let Some(info) = SigInfo::of(raw) else { return };
         let Some(thread) = self.threads.get_mut(&tid) else { return };
         let Some(process) = self.processes.get(&thread.pid) else { return };
         tracing::debug!(tid, number, heard = thread.signals, "a signal from home");
@@ -45,7 +45,6 @@ impl Guest {
         } else {
             thread.was_signalled = true;
         }
-        let info = SigInfo(bytes);
         self.cookies = self.cookies.wrapping_add(1);
         // Home has chosen the thread. Where there is no other, the signal can wait in the queue that it had there.
         let (pid, outer) = (thread.pid, thread.outer);
@@ -53,6 +52,7 @@ impl Guest {
         // Gone meanwhile: its end will be reported.
         if signal::queue(process.outer, only, info.signo(), self.cookies).is_ok() {
             self.signals.insert(self.cookies, info);
+            self.was_queued(tid, info.signo());
         }
         self.ways().heard_from_home();
     }
@@ -72,6 +72,7 @@ impl Guest {
                 return Standing::Lost;
             }
         }
+        self.was_taken(tid, number);
         self.settle(tid, task, number)
     }
 
@@ -121,24 +122,13 @@ impl Guest {
         let at = registers.rsp.wrapping_add(MASK_IN_FRAME - 8);
         // Where a page is missing there is no frame of the kernel's.
         if View::of(process).read(at, &mut raw).is_ok() {
-            let (mask, told) =
-                (u64::from_le_bytes(raw), self.threads.get(&tid).and_then(|thread| thread.told_mask));
-            self.tell_mask(tid, mask);
             // Home may have kept signals back, as of a handler that a move has met. They come before the program goes on, or ends.
-            if told.is_none_or(|told| told & !mask != 0) {
+            if self.mirror_mask(tid, u64::from_le_bytes(raw)) {
                 self.ask_for_signals(tid);
                 return Standing::Trapped(task, Trapped::Returning);
             }
         }
         running(task.resume(Resume::Cont, 0))
-    }
-
-    /// Tells home a thread's mask, unless that knows it.
-    pub(super) fn tell_mask(&mut self, tid: u32, mask: u64) {
-        let Some(thread) = self.threads.get_mut(&tid) else { return };
-        if thread.told_mask.replace(mask) != Some(mask) {
-            self.send(tid, FromBody::Mask(mask), Bytes::new());
-        }
     }
 }
 

@@ -252,6 +252,10 @@ pub(super) struct Thread {
     pub(super) was_signalled: bool,
     /// The mask that home was told last; before that it has the one from the last node.
     pub(super) told_mask: Option<u64>,
+    /// What home blocks beside that, since enough of it waits here.
+    pub(super) kept_at_home: u64,
+    /// About so many real-time signals wait here for it.
+    pub(super) backlog: usize,
     /// A signal has interrupted its call where that was executed, and it does not know yet.
     pub(super) interrupted_at_home: bool,
     /// Frozen during a call.
@@ -284,6 +288,8 @@ impl Thread {
             was_woken: false,
             was_signalled: false,
             told_mask: None,
+            kept_at_home: 0,
+            backlog: 0,
             interrupted_at_home: false,
             in_flight: None,
             early_answer: None,

@@ -11,6 +11,7 @@ use crate::arrive::mend;
 use crate::arrive::relayout::{Held, Kind, plan};
 use crate::arrive::vessel::BuildError;
 use crate::arrive::work::Work;
+use crate::back::signals;
 use crate::back::staging::Staging;
 use crate::leave::deputize::ShadowThread;
 use crate::process::batch::Batch;
@@ -97,7 +98,7 @@ fn files_only(
 /// # Errors
 /// When a thread dies meanwhile.
 pub fn let_go(
-    image: &ProcessImage,
+    mut image: ProcessImage,
     shadows: Vec<ShadowThread>,
     foothold: Foothold,
     waiter: &Waiter,
@@ -105,14 +106,17 @@ pub fn let_go(
     let pid = image.pid;
     let open =
         || -> io::Result<File> { OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem")) };
+    signals::put_ahead(&mut image)?;
     let mut settled = Vec::new();
     for ShadowThread { tid, task } in shadows {
         let remote = Remote::trapping(waiter, task, foothold.code())?;
         let mut work = Work { remote, memory: open()?, foothold };
         if tid == pid {
-            work.process(image)?;
+            work.process(&image)?;
         }
-        let thread = image.threads.iter().find(|thread| thread.tid == tid).ok_or(TraceError::Died(tid))?;
+        let thread =
+            image.threads.iter_mut().find(|thread| thread.tid == tid).ok_or(TraceError::Died(tid))?;
+        signals::take_later(&mut work, thread)?;
         work.thread(pid, thread)?;
         let (task, _) = settle(work, thread)?;
         settled.push(task);

@@ -1,4 +1,5 @@
 //! Back home: the original becomes the program again.
 
 pub mod homecoming;
+pub mod signals;
 pub mod staging;

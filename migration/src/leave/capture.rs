@@ -28,6 +28,9 @@ pub enum CaptureError {
     /// Only its home knows how much processor time it has used.
     #[error("it has a timer that counts its processor time (setitimer)")]
     Timer,
+    /// An image has no room for them.
+    #[error("more than {PENDING_SIGNALS_MAX} signals wait for it; try again when it has handled them")]
+    Signals,
 }
 
 /// How calls are injected into the process that is read.
@@ -69,19 +72,25 @@ pub fn capture(
     };
     let mut injected =
         Injected { has_timer: false, scratch: 0, memory: &memory, actions: special, image: &mut image };
+    // At home they stay in the queues of the threads that become the deputy.
+    let mut pending = match access {
+        Access::Healing(_) => Vec::new(),
+        Access::Trap { .. } => {
+            injected.image.pending = queued(pid, Queue::Process)?;
+            frozen
+                .threads
+                .iter()
+                .map(|thread| queued(thread.task.tid(), Queue::Thread))
+                .collect::<Result<_, _>>()?
+        }
+    };
     let threads = std::mem::take(&mut frozen.threads);
     let last = threads.len().saturating_sub(1);
     for (index, thread) in threads.into_iter().enumerate() {
         let FrozenThread { task, signal } = thread;
         let at_home = matches!(access, Access::Healing(_));
         let mut seen = thread_image(&task, signal.as_ref(), &memory)?;
-        if !at_home {
-            // At home they stay in the queues of the thread that becomes the deputy.
-            seen.pending.append(&mut queued(task.tid(), Queue::Thread)?);
-            if index == 0 {
-                injected.image.pending = queued(task.tid(), Queue::Process)?;
-            }
-        }
+        seen.pending.extend(pending.get_mut(index).map(std::mem::take).unwrap_or_default());
         seen.rest = settle_call(&mut seen.registers, task.tid(), at_home.then_some(&frozen.waits));
         let mut remote = match access {
             Access::Healing(area) => Remote::healing(waiter, task, area)?,
@@ -235,12 +244,12 @@ fn leave_critical_section(registers: &mut Registers, rseq: RseqArea, memory: &Fi
     }
 }
 
-fn queued(tid: u32, queue: Queue) -> Result<Vec<Vec<u8>>, TraceError> {
-    let found = ptrace::pending_signals(tid, queue).map_err(|errno| TraceError::Kernel {
-        what: "reading pending signals",
-        tid,
-        errno,
-    })?;
+fn queued(tid: u32, queue: Queue) -> Result<Vec<Vec<u8>>, CaptureError> {
+    let found = ptrace::pending_signals(tid, queue, PENDING_SIGNALS_MAX + 1)
+        .map_err(|errno| TraceError::Kernel { what: "reading pending signals", tid, errno })?;
+    if found.len() > PENDING_SIGNALS_MAX {
+        return Err(CaptureError::Signals);
+    }
     Ok(found.into_iter().map(|info| info.0.to_vec()).collect())
 }
 
@@ -270,6 +279,9 @@ fn words(raw: &[u8; 24]) -> [u64; 3] {
         u64::from_le_bytes(bytes)
     })
 }
+
+/// In one queue: half of a message.
+const PENDING_SIGNALS_MAX: usize = 4096;
 
 const SIGNALS: u64 = 64;
 const MEMBARRIER_GET_REGISTRATIONS: u64 = 512;

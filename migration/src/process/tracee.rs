@@ -14,6 +14,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use crate::cpu;
+use crate::procfs;
 use crate::sys::ptrace::{self, Queue, Registers, Resume, SigInfo};
 use crate::sys::wait::{self, Event};
 use crate::sys::{Errno, signal};
@@ -172,9 +173,10 @@ impl Stopped {
     pub fn has_pending(&self, signals: u64) -> Result<bool, TraceError> {
         let failed = |errno| TraceError::new("reading pending signals", self.0, errno);
         for queue in [Queue::Thread, Queue::Process] {
-            let waiting = ptrace::pending_signals(self.0, queue).map_err(failed)?;
-            if waiting.iter().any(|info| signals & 1 << (info.signo() - 1) != 0) {
-                return Ok(true);
+            // Nearly always both are empty, which ptrace tells faster.
+            if !ptrace::pending_signals(self.0, queue, 1).map_err(failed)?.is_empty() {
+                let seen = procfs::signals(self.0).map_err(|_| TraceError::Died(self.0))?;
+                return Ok(seen.waiting() & signals != 0);
             }
         }
         Ok(false)

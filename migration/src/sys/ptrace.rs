@@ -77,6 +77,12 @@ pub const RESTART_BLOCK: i64 = -516;
 pub struct SigInfo(pub [u8; 128]);
 
 impl SigInfo {
+    /// From the form in which it travels; `None` unless that has its length and the number of a signal.
+    #[must_use]
+    pub fn of(raw: &[u8]) -> Option<SigInfo> {
+        raw.try_into().ok().map(SigInfo).filter(|info| (1..=64).contains(&info.signo()))
+    }
+
     /// Signal number.
     #[must_use]
     pub fn signo(&self) -> i32 {
@@ -373,11 +379,11 @@ pub enum Queue {
     Process,
 }
 
-/// Signals that wait, oldest first, without taking them.
+/// Up to so many of the signals that wait, oldest first, without taking them. The time grows by the square of their number.
 ///
 /// # Errors
 /// The kernel's.
-pub fn pending_signals(tid: u32, queue: Queue) -> Result<Vec<SigInfo>, Errno> {
+pub fn pending_signals(tid: u32, queue: Queue, count_max: usize) -> Result<Vec<SigInfo>, Errno> {
     #[repr(C)]
     struct Args {
         offset: u64,
@@ -385,7 +391,7 @@ pub fn pending_signals(tid: u32, queue: Queue) -> Result<Vec<SigInfo>, Errno> {
         count: i32,
     }
     let mut found = Vec::new();
-    while found.len() < PENDING_SIGNALS_MAX {
+    while found.len() < count_max {
         let args = Args { offset: found.len() as u64, flags: u32::from(queue == Queue::Process), count: 1 };
         let mut info = SigInfo([0; 128]);
         let got = request(libc::PTRACE_PEEKSIGINFO, tid, (&raw const args) as u64, (&raw mut info.0) as u64)?;
@@ -445,6 +451,3 @@ const TRAP_HWBKPT: i32 = 4;
 /// handler away.
 pub const FAULTS: u64 =
     bit(libc::SIGSEGV) | bit(libc::SIGBUS) | bit(libc::SIGILL) | bit(libc::SIGFPE) | bit(libc::SIGTRAP);
-
-/// More signals than this are not carried along; RLIMIT_SIGPENDING is of the same order.
-const PENDING_SIGNALS_MAX: usize = 4096;

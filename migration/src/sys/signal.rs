@@ -11,6 +11,9 @@ pub const fn bit(number: i32) -> u64 {
     1 << (number - 1)
 }
 
+/// The signals that are queued, each in its order, where others of one number become one.
+pub const REAL_TIME: u64 = u64::MAX << 31;
+
 /// Blocks SIGCHLD for this thread (and those it starts) and returns a descriptor that is readable when one came.
 ///
 /// # Errors

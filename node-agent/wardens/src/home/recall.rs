@@ -74,7 +74,8 @@ impl HomeWarden {
         cpu::check_registers(&family).map_err(describe)?;
         self.agree(&family).await?;
         // One that were missing when the others are let go would stay behind, stopped.
-        self.until_none("threads at home are not at hand", Deputy::absent).await
+        self.until_none("threads at home are not at hand", Deputy::absent).await?;
+        self.deputy.as_ref().ok_or("no deputies")?.check_room_for_signals(&family)
     }
 
     pub(super) fn let_all_go(&mut self) -> Result<(), String> {
@@ -116,7 +117,7 @@ impl HomeWarden {
         let pid = image.pid;
         let threads = deputy.surrender(pid);
         deputy.hand_over_signals(&mut image);
-        match homecoming::let_go(&image, threads, foothold, &self.waiter) {
+        match homecoming::let_go(image, threads, foothold, &self.waiter) {
             Ok(()) => {}
             // Killed just now.
             Err(BuildError::Trace(TraceError::Died(_))) if how_it_ended(pid).is_some() => {}

@@ -1,0 +1,97 @@
+/* Signals that wait while a program moves. */
+#include "case.h"
+
+static void show_signal(int number, siginfo_t *info, void *context)
+{
+    static int is_later;
+
+    (void)context;
+    printf("signal %d, code %d, value %d, own %d\n", number, info->si_code, info->si_int, info->si_pid == getpid());
+    if (!is_later++)
+        EVERYWHERE NEED(sigqueue(getpid(), number, (union sigval){.sival_int = 10 + stop}) == 0);
+}
+
+/* They wait while a handler runs: at the guest, where they are sent, and through two moves. */
+CASE(pending_signals)
+{
+    struct sigaction action = {.sa_sigaction = show_signal, .sa_flags = SA_SIGINFO};
+
+    NEED(sigaction(SIGRTMIN, &action, NULL) == 0);
+    station();
+    NEED(sigqueue(getpid(), SIGRTMIN, (union sigval){.sival_int = 1}) == 0);
+}
+
+static volatile int last_value;
+static void (*in_first_handler)(void);
+
+static void take_in_order(int number, siginfo_t *info, void *context)
+{
+    (void)number, (void)context;
+    NEED(info->si_int == ++last_value);
+    if (last_value == 1)
+        in_first_handler();
+}
+
+static void to_process(int value)
+{
+    NEED(sigqueue(getpid(), SIGRTMIN, (union sigval){.sival_int = value}) == 0);
+}
+
+static void to_thread(int value)
+{
+    NEED(pthread_sigqueue(pthread_self(), SIGRTMIN, (union sigval){.sival_int = value}) == 0);
+}
+
+static void (*send_one)(int);
+
+/* Runs a scene at the second guest, inside the handler of a signal with the value 1. */
+static void handle_first(void (*send)(int), void (*scene)(void))
+{
+    struct sigaction action = {.sa_sigaction = take_in_order, .sa_flags = SA_SIGINFO};
+
+    NEED(sigaction(SIGRTMIN, &action, NULL) == 0);
+    station();
+    station();
+    send_one = send;
+    in_first_handler = scene;
+    send(1);
+    SHOW(last_value);
+}
+
+/* Home does not know a handler's mask, so the second signal waits at the guest; it is told of this one, and keeps the third. */
+static void wait_at_both_ends(void)
+{
+    sigset_t other;
+
+    send_one(2);
+    sigemptyset(&other);
+    sigaddset(&other, SIGUSR1);
+    NEED(sigprocmask(SIG_BLOCK, &other, NULL) == 0);
+    send_one(3);
+    station();
+    send_one(4);
+}
+
+CASE(order_of_signals_for_the_process)
+{
+    handle_first(to_process, wait_at_both_ends);
+}
+
+CASE(order_of_signals_for_a_thread)
+{
+    handle_first(to_thread, wait_at_both_ends);
+}
+
+/* More than an image has room for. They go home, and away again, where the handler ends. */
+static void pile_up(void)
+{
+    for (int value = 2; value <= 5000; value++)
+        send_one(value);
+    station();
+    station();
+}
+
+CASE(thousands_of_signals_that_wait)
+{
+    handle_first(to_process, pile_up);
+}

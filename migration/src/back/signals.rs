@@ -1,0 +1,62 @@
+//! The signals that a program brings home are older than those in home's queues, and real-time signals of one number keep their
+//! order. The kernel only appends to a queue, but takes from a thread's before it takes from that of its process.
+
+use std::io;
+
+use crate::arrive::vessel::BuildError;
+use crate::arrive::work::Work;
+use crate::procfs;
+use crate::sys::ptrace::{self, Queue, SigInfo};
+use crate::sys::signal::{REAL_TIME, bit};
+use crate::travel::image::{ProcessImage, ThreadImage};
+
+/// Whether so many real-time signals can be queued for a process, with room to spare for what is sent until then.
+///
+/// # Errors
+/// When the process is gone.
+pub fn have_room(pid: u32, count: usize) -> io::Result<bool> {
+    let queue = procfs::status_value(&pid.to_string(), "SigQ")?;
+    let numbers = queue.split_once('/').and_then(|(used, limit)| used.parse().ok().zip(limit.parse().ok()));
+    let (used, limit): (usize, usize) = numbers.ok_or(io::ErrorKind::InvalidData)?;
+    Ok(used + count <= limit - limit / SPARE_PART)
+}
+
+/// Gives the first thread those of the process that could be overtaken there: by one that waits, or by their sender's next.
+pub(super) fn put_ahead(image: &mut ProcessImage) -> io::Result<()> {
+    if real_time(&image.pending) == 0 {
+        return Ok(());
+    }
+    let pid = image.pid;
+    let is_foreign = |raw: &&Vec<u8>| SigInfo::of(raw).is_some_and(|info| info.sender() != pid.cast_signed());
+    let contested = procfs::signals(pid)?.waiting() | real_time(image.pending.iter().filter(is_foreign));
+    if let Some(first) = image.threads.iter_mut().find(|thread| thread.tid == pid) {
+        first.pending.extend(image.pending.extract_if(.., |raw| real_time([&*raw]) & contested != 0));
+    }
+    Ok(())
+}
+
+/// Takes those out of a thread's own queue that are to come behind the ones that it brings.
+pub(super) fn take_later(work: &mut Work<'_>, thread: &mut ThreadImage) -> Result<(), BuildError> {
+    let brought = real_time(&thread.pending);
+    if brought == 0 {
+        return Ok(());
+    }
+    let waiting = ptrace::pending_signals(thread.tid, Queue::Thread, usize::MAX).map_err(io::Error::from)?;
+    for info in waiting.into_iter().filter(|info| brought & bit(info.signo()) != 0) {
+        // The set, and a timeout of zero.
+        work.put(0, &[bit(info.signo()), 0, 0].map(u64::to_le_bytes).concat())?;
+        let set = work.foothold.scratch();
+        work.remote.must("taking a signal back", libc::SYS_rt_sigtimedwait, [set, 0, set + 8, 8, 0, 0])?;
+        thread.pending.push(info.0.to_vec());
+    }
+    Ok(())
+}
+
+/// The real-time numbers among these signals, as a set.
+pub fn real_time<'a>(signals: impl IntoIterator<Item = &'a Vec<u8>>) -> u64 {
+    signals.into_iter().filter_map(|raw| SigInfo::of(raw)).fold(0, |set, info| set | bit(info.signo()))
+        & REAL_TIME
+}
+
+/// Of `RLIMIT_SIGPENDING`.
+const SPARE_PART: usize = 8;
