@@ -143,14 +143,24 @@ pub(super) fn below(init: u32) -> Result<Vec<u32>, LabError> {
     Ok(all_processes().into_iter().filter(is_below).collect())
 }
 
-/// Processes in pid namespaces below that of process `init`, without those that are process 1 there.
+/// Processes in pid namespaces below that of process `init`, without those that are process 1 there, and the one that an agent
+/// builds for a trial: on a busy machine that comes long after its start.
 pub(super) fn inner_processes(init: u32) -> Result<Vec<u32>, LabError> {
     let own = pid_namespace(init).map_err(|source| LabError::Process { pid: init, source })?;
     let is_inner = |&pid: &u32| {
         pid_namespace(pid).is_ok_and(|namespace| namespace != own)
             && inner_pid(pid).is_some_and(|number| number != 1)
+            && !is_of_trial(pid)
     };
     Ok(below(init)?.into_iter().filter(is_inner).collect())
+}
+
+fn is_of_trial(pid: u32) -> bool {
+    let mut ancestors = std::iter::successors(Some(pid), |pid| Stat::read(*pid).ok()?.parent());
+    ancestors.any(|pid| {
+        let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        line.split('\0').nth(1) == Some(node_agent::trial::TRIAL_VERB)
+    })
 }
 
 /// True if a process stands still by SIGSTOP.
