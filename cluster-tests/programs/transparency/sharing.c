@@ -76,6 +76,36 @@ CASE(memory_that_is_unmapped_on_its_way)
     station();
 }
 
+static void *hear_from_children(void *is_over)
+{
+    for (int round = 1; !*(_Atomic int *)is_over; round++) {
+        int *word = (int *)memory(PAGE, MAP_SHARED);
+        pid_t child = fork();
+
+        if (child == 0) {
+            usleep(10000);
+            *word = round;
+            _exit(0);
+        }
+        reap(child);
+        NEED(*word == round && munmap(word, PAGE) == 0);
+    }
+    return NULL;
+}
+
+/* When it is stopped it shares other memory, with another child, than when its move began. */
+CASE(memory_that_is_shared_on_its_way)
+{
+    _Atomic int is_over = 0;
+    pthread_t parent;
+
+    NEED(pthread_create(&parent, NULL, hear_from_children, &is_over) == 0);
+    for (int i = 0; i < 6; i++)
+        station();
+    is_over = 1;
+    NEED(pthread_join(parent, NULL) == 0);
+}
+
 /* A child that stays at home shows what is there once its parent has ended. */
 static void leave_a_result(void)
 {

@@ -50,6 +50,7 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("memory_that_nobody_has_mapped", Moves),
     ("memory_with_content_that_many_map_at_once", Moves),
     ("memory_that_is_unmapped_on_its_way", Moves),
+    ("memory_that_is_shared_on_its_way", Moves),
     ("named_memory_after_an_exit", Moves),
     ("named_memory_after_a_kill", Moves),
     ("shared_memory_is_given_back", Moves),

@@ -36,16 +36,25 @@ pub fn of(pid: u32) -> io::Result<Vec<String>> {
     if reasons.is_empty()
         && let Some(twin) = sharers::twin(pid)?
     {
-        reasons.push(format!("process {twin} has the very same memory (clone with CLONE_VM)"));
+        reasons.push(same_memory(twin));
     }
     Ok(reasons)
 }
 
-/// Those that a program can give itself at any moment: they count when it stands still, since much memory is sent before that.
+/// Those that count when it stands still, since much memory is sent before that.
 ///
 /// # Errors
 /// As [`of`].
-pub fn own(pid: u32) -> io::Result<Vec<String>> {
+pub fn of_frozen(pid: u32) -> io::Result<Vec<String>> {
+    Ok(own(pid)?.into_iter().chain(sharers::young_twin(pid).map(same_memory)).collect())
+}
+
+fn same_memory(twin: u32) -> String {
+    format!("process {twin} has the very same memory (clone with CLONE_VM)")
+}
+
+/// Those that a program can give itself at any moment.
+fn own(pid: u32) -> io::Result<Vec<String>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
     if procfs::status_value(&task, "Seccomp")? != "0" {

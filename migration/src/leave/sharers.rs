@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{SealFlags, fcntl_get_seals};
 
@@ -33,13 +34,8 @@ impl Sharers {
     /// # Errors
     /// When its mappings cannot be read: it is gone.
     pub fn of(pid: u32) -> io::Result<Sharers> {
-        let mut sharers = Sharers { pids: vec![pid], sharing: Sharing::of(pid)?, ..Sharers::default() };
-        if sharers.shares_memory() {
-            sharers.seen = pids()?;
-            let others = sharers.seen.iter().copied().filter(|other| *other != pid).collect();
-            sharers.take_in(others);
-            sharers.find_files();
-        }
+        let mut sharers = Sharers { pids: vec![pid], ..Sharers::default() };
+        sharers.search(Sharing::of(pid)?)?;
         Ok(sharers)
     }
 
@@ -54,19 +50,28 @@ impl Sharers {
     /// # Errors
     /// When the processes cannot be listed.
     pub fn have_grown(&mut self) -> io::Result<bool> {
-        if !self.shares_memory() {
-            return Ok(false);
+        // They have run since the last search, and may have made memory and children.
+        let mut present = Sharing::default();
+        self.pids.iter().filter_map(|pid| Sharing::of(*pid).ok()).for_each(|sharing| present.join(sharing));
+        self.search(present)
+    }
+
+    /// Finds who else has something of what the known ones have; whether anybody has.
+    fn search(&mut self, present: Sharing) -> io::Result<bool> {
+        // What nobody can open goes from parent to child alone, so who did not have it at the last search does not have it.
+        let may_have_spread = !self.files.is_empty() || !present.is_within(&self.sharing);
+        let (former, known) = (std::mem::take(&mut self.seen), self.pids.len());
+        self.sharing = present;
+        if self.shares_memory() {
+            self.seen = pids()?;
         }
-        let (all, before) = (pids()?, self.pids.len());
-        // What nobody can open goes from parent to child alone.
-        let is_new = |pid: &u32| !self.files.is_empty() || !self.seen.contains(pid);
-        let others = all.iter().copied().filter(|pid| is_new(pid) && !self.pids.contains(pid)).collect();
-        self.take_in(others);
-        if !self.files.is_empty() {
+        let is_new = |pid: &u32| (may_have_spread || !former.contains(pid)) && !self.pids.contains(pid);
+        self.take_in(self.seen.iter().copied().filter(is_new).collect());
+        let has_grown = self.pids.len() > known;
+        if may_have_spread || has_grown {
             self.find_files();
         }
-        self.seen = all;
-        Ok(self.pids.len() > before)
+        Ok(has_grown)
     }
 
     fn take_in(&mut self, others: Vec<u32>) {
@@ -85,6 +90,7 @@ impl Sharers {
     fn find_files(&mut self) {
         let Sharing { shared, is_file, .. } = &self.sharing;
         if is_file.is_empty() {
+            (self.files, self.strangers) = Default::default();
             return;
         }
         let has_name = |memory: &u64| {
@@ -159,6 +165,26 @@ pub fn twin(pid: u32) -> io::Result<Option<u32>> {
     Ok(pids()?.into_iter().find(is_twin))
 }
 
+/// The same among the children of a process that stands still, which it may have made since that was asked. The child of a `vfork` lets
+/// its parent go on a moment before it gives up the memory, and is waited for.
+#[must_use]
+pub fn young_twin(pid: u32) -> Option<u32> {
+    let children = |tid| procfs::text(format!("/proc/{pid}/task/{tid}/children")).ok();
+    let lists: Vec<String> = procfs::threads(pid).ok()?.into_iter().filter_map(children).collect();
+    let began = Instant::now();
+    lists.iter().flat_map(|list| list.split_whitespace()).filter_map(|child| child.parse().ok()).find(
+        |child| {
+            while kcmp::have_same_memory(pid, *child) {
+                if began.elapsed() > VFORK_ENDS_WITHIN {
+                    return true;
+                }
+                std::thread::sleep(VFORK_LOOK);
+            }
+            false
+        },
+    )
+}
+
 /// The memory of one process, or of several, that others may have, too.
 #[derive(Debug, Default)]
 struct Sharing {
@@ -198,6 +224,11 @@ impl Sharing {
         sees(self, other) || sees(other, self)
     }
 
+    fn is_within(&self, other: &Sharing) -> bool {
+        self.shared.keys().all(|memory| other.shared.contains_key(memory))
+            && self.copied.is_subset(&other.copied)
+    }
+
     fn join(&mut self, mut other: Sharing) {
         self.shared.append(&mut other.shared);
         self.is_file.append(&mut other.is_file);
@@ -227,67 +258,12 @@ fn pids() -> io::Result<BTreeSet<u32>> {
     Ok(names.filter_map(|name| name.to_str()?.parse().ok()).collect())
 }
 
+/// Microseconds, where the child has a processor.
+const VFORK_ENDS_WITHIN: Duration = Duration::from_secs(1);
+const VFORK_LOOK: Duration = Duration::from_micros(100);
+
 /// Of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
 #[cfg(test)]
-mod tests {
-    use std::process::{Child, Command, Stdio};
-
-    use super::*;
-
-    /// A python program that has said that it is ready.
-    fn python(script: &str) -> Child {
-        let mut command = Command::new("python3");
-        let mut child =
-            command.args(["-c", script]).stdout(Stdio::piped()).stdin(Stdio::piped()).spawn().unwrap();
-        let mut ready = [0];
-        std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut ready).unwrap();
-        child
-    }
-
-    fn end(mut child: Child) {
-        // Its children end with it: they read what it holds open.
-        drop(child.stdin.take());
-        child.wait().unwrap();
-    }
-
-    #[test]
-    fn who_shares_memory_is_one_group() {
-        let child = python(
-            "import mmap, os, sys
-memory = mmap.mmap(-1, 1 << 16); memory[:] = b'x' * len(memory)
-for _ in range(2): os.fork() or sys.exit(os.read(0, 1))
-print(end='x', flush=True); os.read(0, 1)",
-        );
-        let mut sharers = Sharers::of(child.id()).unwrap();
-        assert_eq!((sharers.pids[0], sharers.pids.len(), sharers.obstacles().len()), (child.id(), 3, 0));
-        assert_eq!((sharers.shared_bytes(), sharers.have_grown().unwrap()), (1 << 16, false));
-        assert_eq!(twin(child.id()).unwrap(), None);
-        end(child);
-    }
-
-    #[test]
-    fn who_only_has_it_open_keeps_it_where_it_is() {
-        let child = python(
-            "import mmap, os, sys
-file = os.memfd_create('pool'); os.truncate(file, 1 << 16)
-os.fork() or sys.exit(os.read(0, 1))
-memory = mmap.mmap(file, 1 << 16)
-print(end='x', flush=True); os.read(0, 1)",
-        );
-        let sharers = Sharers::of(child.id()).unwrap();
-        assert_eq!(sharers.pids, [child.id()]);
-        let obstacles = sharers.obstacles();
-        assert!(obstacles.iter().any(|it| it.contains("open as a file")), "{obstacles:?}");
-        end(child);
-    }
-
-    #[test]
-    fn an_ordinary_process_is_alone() {
-        let child = python("import os; print(end='x', flush=True); os.read(0, 1)");
-        let sharers = Sharers::of(child.id()).unwrap();
-        assert_eq!((sharers.pids.len(), sharers.shares_memory(), sharers.obstacles().len()), (1, false, 0));
-        end(child);
-    }
-}
+mod tests;

@@ -48,9 +48,23 @@ impl HomeWarden {
                 // The first process of a family comes first.
                 leavers.sort_by_key(|leaver| (leaver.pid != self.pid, leaver.pid));
                 self.sharers.pids = leavers.iter().map(|leaver| leaver.pid).collect();
-                return Ok(());
+                return self.check_sharers();
             }
         }
+    }
+
+    /// Who and what they share with is final only now that all stand still.
+    fn check_sharers(&self) -> Result<(), String> {
+        if !self.sharers.shares_memory() {
+            return Ok(());
+        }
+        self.guests.at(self.residence().destination()).ok_or("the program is at home")?.check_sharing()?;
+        let mut reasons = self.sharers.obstacles();
+        for pid in &self.sharers.pids {
+            let differences = self.differences(*pid).map_err(describe)?;
+            reasons.extend(differences.iter().map(|reason| self.of_sharer(*pid, reason)));
+        }
+        reasons.into_iter().next().map_or(Ok(()), Err)
     }
 
     /// Whether a process that was to come along is ending: the others go without it.

@@ -17,7 +17,7 @@ impl HomeWarden {
     /// Why it has to go on at home.
     pub(super) fn check_frozen(&self, frozen: &Frozen) -> Result<(), String> {
         self.check_rights(frozen)?;
-        let mut reasons = obstacles::own(frozen.pid).map_err(describe)?;
+        let mut reasons = obstacles::of_frozen(frozen.pid).map_err(describe)?;
         // Bounds are looked up by the first process, which a family that is away may have lost. A confined one starts no program.
         if self.deputy.is_none()
             && let Some(bounds) = self.bounds_at_home().map_err(describe)?

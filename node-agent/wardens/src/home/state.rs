@@ -50,8 +50,7 @@ impl HomeWarden {
     pub(super) fn needs(&mut self) -> Result<Needs, Vec<String>> {
         let unreadable = |error: std::io::Error| vec![self.reason(describe(error))];
         let pid = self.living();
-        let uid = procfs::status_value(&pid.to_string(), "Uid").map_err(unreadable)?;
-        let uid = uid.split_whitespace().next().and_then(|uid| uid.parse().ok()).unwrap_or(0);
+        let uid = owner(pid).map_err(unreadable)?;
         let mut needs = Needs {
             memory_bytes: resident_bytes(pid).map_err(unreadable)?,
             processes: 1,
@@ -65,11 +64,11 @@ impl HomeWarden {
             return Ok(needs);
         }
         let sharers = Sharers::of(pid).map_err(unreadable)?;
-        let mut reasons = self.ties(pid, uid).map_err(unreadable)?;
+        let mut reasons = self.ties(pid).map_err(unreadable)?;
         reasons.extend(self.stays());
         for other in sharers.pids.iter().copied().filter(|other| *other != pid) {
             // One that has ended shares nothing any more.
-            let Ok(ties) = self.ties(other, uid) else { continue };
+            let Ok(ties) = self.ties(other) else { continue };
             if !ties.is_empty() && self.has_dropped_out(other) {
                 continue;
             }
@@ -89,16 +88,21 @@ impl HomeWarden {
         if reasons.is_empty() { Ok(needs) } else { Err(reasons) }
     }
 
-    /// What keeps one process of this user from leaving.
-    fn ties(&self, pid: u32, user: u32) -> io::Result<Vec<String>> {
+    /// What keeps one process from leaving.
+    fn ties(&self, pid: u32) -> io::Result<Vec<String>> {
         let mut reasons = ties(pid)?;
         if let Some(bounds) = self.bounds_at_home()? {
             reasons.extend(bounds.ties(pid)?);
         }
-        let wardens = self.settings.control.parent().unwrap_or(Path::new("/"));
+        reasons.extend(self.differences(pid)?);
+        Ok(reasons)
+    }
+
+    /// What keeps a process from being of one family with the first.
+    pub(super) fn differences(&self, pid: u32) -> io::Result<Vec<String>> {
+        let (mut reasons, wardens) = (Vec::new(), self.settings.control.parent().unwrap_or(Path::new("/")));
         if pid != self.pid {
-            let owner = procfs::status_value(&pid.to_string(), "Uid")?;
-            if owner.split_whitespace().next() != Some(&user.to_string()) {
+            if owner(pid)? != owner(self.pid)? {
                 reasons.push("it is another user's".to_owned());
             }
             if confined::bounds(wardens, pid)? != self.bounds_at_home()? {
@@ -245,6 +249,12 @@ pub(super) fn ties(pid: u32) -> std::io::Result<Vec<String>> {
         reasons.extend(readers::tie(pid)?);
     }
     Ok(reasons)
+}
+
+/// Its real user.
+fn owner(pid: u32) -> io::Result<u32> {
+    let uids = procfs::status_value(&pid.to_string(), "Uid")?;
+    Ok(uids.split_whitespace().next().and_then(|uid| uid.parse().ok()).unwrap_or(0))
 }
 
 /// What a process has touched of the memory that it shares.

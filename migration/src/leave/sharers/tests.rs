@@ -1,0 +1,90 @@
+use std::process::{Child, Command, Stdio};
+
+use super::*;
+
+/// A python program that has said that it is ready.
+fn python(script: &str) -> Child {
+    let mut command = Command::new("python3");
+    let mut child =
+        command.args(["-c", script]).stdout(Stdio::piped()).stdin(Stdio::piped()).spawn().unwrap();
+    let mut ready = [0];
+    std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut ready).unwrap();
+    child
+}
+
+fn end(mut child: Child) {
+    // Its children end with it: they read what it holds open.
+    drop(child.stdin.take());
+    child.wait().unwrap();
+}
+
+#[test]
+fn who_shares_memory_is_one_group() {
+    let child = python(
+        "import mmap, os, sys
+memory = mmap.mmap(-1, 1 << 16); memory[:] = b'x' * len(memory)
+for _ in range(2): os.fork() or sys.exit(os.read(0, 1))
+print(end='x', flush=True); os.read(0, 1)",
+    );
+    let mut sharers = Sharers::of(child.id()).unwrap();
+    assert_eq!((sharers.pids[0], sharers.pids.len(), sharers.obstacles().len()), (child.id(), 3, 0));
+    assert_eq!((sharers.shared_bytes(), sharers.have_grown().unwrap()), (1 << 16, false));
+    assert_eq!((twin(child.id()).unwrap(), young_twin(child.id())), (None, None));
+    end(child);
+}
+
+#[test]
+fn memory_and_children_of_later_are_found() {
+    let mut child = python(
+        "import mmap, os, sys
+print(end='x', flush=True); os.read(0, 1)
+memory = mmap.mmap(-1, 1 << 16)
+os.fork() or sys.exit(os.read(0, 1))
+print(end='x', flush=True); os.read(0, 1)",
+    );
+    let mut sharers = Sharers::of(child.id()).unwrap();
+    assert!(!sharers.shares_memory());
+    std::io::Write::write_all(child.stdin.as_mut().unwrap(), b"x").unwrap();
+    std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+    assert_eq!((sharers.have_grown().unwrap(), sharers.pids.len()), (true, 2));
+    assert!(!sharers.have_grown().unwrap());
+    end(child);
+}
+
+#[test]
+fn who_only_has_it_open_keeps_it_where_it_is() {
+    let child = python(
+        "import mmap, os, sys
+file = os.memfd_create('pool'); os.truncate(file, 1 << 16)
+os.fork() or sys.exit(os.read(0, 1))
+memory = mmap.mmap(file, 1 << 16)
+print(end='x', flush=True); os.read(0, 1)",
+    );
+    let sharers = Sharers::of(child.id()).unwrap();
+    assert_eq!(sharers.pids, [child.id()]);
+    let obstacles = sharers.obstacles();
+    assert!(obstacles.iter().any(|it| it.contains("open as a file")), "{obstacles:?}");
+    end(child);
+}
+
+#[test]
+fn a_child_with_the_same_memory_is_found() {
+    // It runs `getchar`, on a stack of its own.
+    let child = python(
+        "import ctypes, os
+libc, stack = ctypes.CDLL(None), ctypes.create_string_buffer(1 << 16)
+libc.clone(libc.getchar, ctypes.byref(stack, 1 << 15), 0x100 | 17, None)
+print(end='x', flush=True); os.wait()",
+    );
+    let found = young_twin(child.id());
+    assert!(found.is_some() && found == twin(child.id()).unwrap());
+    end(child);
+}
+
+#[test]
+fn an_ordinary_process_is_alone() {
+    let child = python("import os; print(end='x', flush=True); os.read(0, 1)");
+    let sharers = Sharers::of(child.id()).unwrap();
+    assert_eq!((sharers.pids.len(), sharers.shares_memory(), sharers.obstacles().len()), (1, false, 0));
+    end(child);
+}
