@@ -157,11 +157,14 @@ pub enum BenchProgram {
     Ticks,
     /// Makes calls on demand.
     Calls,
+    /// Runs another program with its calls trapped.
+    Traps,
 }
 
 impl BenchProgram {
     /// All of them.
-    pub const ALL: [BenchProgram; 3] = [BenchProgram::Work, BenchProgram::Ticks, BenchProgram::Calls];
+    pub const ALL: [BenchProgram; 4] =
+        [BenchProgram::Work, BenchProgram::Ticks, BenchProgram::Calls, BenchProgram::Traps];
 
     /// Its file name.
     #[must_use]
@@ -170,6 +173,7 @@ impl BenchProgram {
             BenchProgram::Work => "work",
             BenchProgram::Ticks => "ticks",
             BenchProgram::Calls => "calls",
+            BenchProgram::Traps => "traps",
         }
     }
 

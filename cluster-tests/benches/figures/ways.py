@@ -17,10 +17,10 @@ gate, opener = os.pipe()
 
 def start(command, node, stdin=None):
     """It begins at its node when the gate opens."""
-    script = f"echo; read -u {gate}; exec {command}"
+    script = f"echo; read -u {gate}; exec {'/tmp/traps' if HOW == 'trapped' else ''} {command}"
     process = subprocess.Popen(["bash", "-c", script], stdin=stdin, stdout=subprocess.PIPE, pass_fds=[gate])
     process.stdout.readline()
-    if HOW != "native":
+    if HOW in ("direct", "forwarded"):
         subprocess.run([HOMING, "move", str(process.pid), node], check=True, stdout=subprocess.DEVNULL)
     return process
 

@@ -1,7 +1,9 @@
-//! Direct ways, beside the same programs with their calls forwarded, and at home.
+//! Direct ways, beside the same programs with their calls forwarded, at home, and there with nothing but the traps.
 
 use cluster_tests::lab::{Ground, Program, User, homing};
+use cluster_tests::programs::BenchProgram;
 use cluster_tests::support::cluster;
+use tempfile::TempDir;
 
 use crate::ground::{Bench, PATIENCE, Result};
 use crate::sample::Sample;
@@ -10,6 +12,7 @@ use crate::table::{Goal, Row, Section, Unit};
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     // A home and three guests.
     let lab = cluster(Ground::Namespaces, 4);
+    lab.node(1).install(&BenchProgram::Traps.build(TempDir::new()?.path())?, "/tmp/traps")?;
     let (homing, size) = (homing()?, bench.pick("128", "1024"));
     let mut samples = RUNS.map(|_| Sample::default());
     for _ in 0..bench.pick(1, 3) {
@@ -27,7 +30,16 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
             );
         }
     }
-    let [tools, tools_forwarded, blocks, blocks_forwarded, redis, redis_forwarded, redis_native] = samples;
+    let [
+        tools,
+        tools_forwarded,
+        blocks,
+        blocks_forwarded,
+        redis,
+        redis_forwarded,
+        redis_native,
+        redis_trapped,
+    ] = samples;
     let pipeline = |what, direct, forwarded| {
         Row::new(what, Unit::MegabytesPerSecond, direct)
             .against("forwarded", forwarded)
@@ -40,11 +52,13 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
             .against("native", &redis_native)
             .goal(Goal::AtMost(2.0)),
         Row::new("the same", Unit::Micros, redis).against("forwarded", &redis_forwarded),
+        Row::new("at home, with nothing but the traps", Unit::Micros, redis_trapped)
+            .against("native", &redis_native),
     ];
     Ok(Section { name: "Direct ways", rows })
 }
 
-const RUNS: [[&str; 2]; 7] = [
+const RUNS: [[&str; 2]; 8] = [
     ["tools", "direct"],
     ["tools", "forwarded"],
     ["blocks", "direct"],
@@ -52,4 +66,5 @@ const RUNS: [[&str; 2]; 7] = [
     ["redis", "direct"],
     ["redis", "forwarded"],
     ["redis", "native"],
+    ["redis", "trapped"],
 ];

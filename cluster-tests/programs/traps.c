@@ -1,0 +1,66 @@
+/* Runs a program at home with the calls trapped that a direct way answers, and lets the kernel go on with each at once. Whatever
+ * else is done at a trap comes on top of this.
+ *
+ * usage: traps PROGRAM [ARGUMENT...]
+ */
+#define _GNU_SOURCE
+#include <linux/filter.h>
+#include <linux/seccomp.h>
+#include <pthread.h>
+#include <signal.h>
+#include <stddef.h>
+#include <stdio.h>
+#include <sys/ioctl.h>
+#include <sys/prctl.h>
+#include <sys/syscall.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#define TRAP(call) BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, call, 0, 1), BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_USER_NOTIF)
+
+/* SECCOMP_IOCTL_NOTIF_SET_FLAGS with SECCOMP_USER_NOTIF_FD_SYNC_WAKE_UP, of Linux 6.6. */
+enum { SET_FLAGS = 0x40082104, WAKE_ON_THIS_CPU = 1 };
+
+static void *answer(void *listener)
+{
+    for (;;) {
+        struct seccomp_notif call = {0};
+
+        if (ioctl(*(int *)listener, SECCOMP_IOCTL_NOTIF_RECV, &call) == 0) {
+            struct seccomp_notif_resp go_on = {.id = call.id, .flags = SECCOMP_USER_NOTIF_FLAG_CONTINUE};
+
+            ioctl(*(int *)listener, SECCOMP_IOCTL_NOTIF_SEND, &go_on);
+        }
+    }
+    return NULL;
+}
+
+int main(int argc, char **argv)
+{
+    struct sock_filter steps[] = {
+        BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, nr)),
+        TRAP(SYS_read),
+        TRAP(SYS_write),
+        TRAP(SYS_recvfrom),
+        TRAP(SYS_sendto),
+        TRAP(SYS_epoll_ctl),
+        TRAP(SYS_epoll_wait),
+        BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW),
+    };
+    struct sock_fprog filter = {sizeof steps / sizeof *steps, steps};
+    pthread_t supervisor;
+    int listener = -1, status;
+
+    /* This process has the filter, too, and makes none of these calls. */
+    if (argc > 1 && prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0)
+        listener = (int)syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, SECCOMP_FILTER_FLAG_NEW_LISTENER, &filter);
+    if (listener < 0)
+        return perror("traps"), 2;
+    ioctl(listener, SET_FLAGS, WAKE_ON_THIS_CPU);
+    if (fork() == 0) {
+        prctl(PR_SET_PDEATHSIG, SIGKILL);
+        execvp(argv[1], argv + 1);
+        _exit(127);
+    }
+    return pthread_create(&supervisor, NULL, answer, &listener) || wait(&status) < 0 || status != 0;
+}
