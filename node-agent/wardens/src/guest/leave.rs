@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use migration::leave::capture::{Access, capture};
+use migration::leave::sharers;
 use migration::process::tracee::Waiter;
 use migration::travel::handoff::{Ask, Digest};
 use migration::travel::image::{FamilyImage, Layout, ProcessImage};
@@ -212,7 +213,11 @@ fn sources(family: &Family) -> Result<Vec<Source>, String> {
 /// Whatever a frozen family has mapped meanwhile that cannot move.
 fn ties(family: &Family) -> Result<(), String> {
     for (pid, process) in family.guest.processes() {
-        let (_, ties) = layout::read(process.outer, &process.side(family.foothold)).map_err(describe)?;
+        let read = layout::read(process.outer, &process.side(family.foothold));
+        if read.is_err() && sharers::is_ending(process.outer) {
+            continue;
+        }
+        let (_, ties) = read.map_err(describe)?;
         if let Some(tie) = ties.first() {
             return Err(format!("process {pid}: {tie}"));
         }
