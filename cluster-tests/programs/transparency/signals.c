@@ -95,3 +95,36 @@ CASE(thousands_of_signals_that_wait)
 {
     handle_first(to_process, pile_up);
 }
+
+static void show_number(int number)
+{
+    SHOW(number);
+}
+
+/* The kernel drops one of these that waits when it gets its default action, or any signal when it is set to be ignored. */
+CASE(signals_that_an_action_would_drop)
+{
+    static const int numbers[] = {SIGCHLD, SIGURG, SIGWINCH, SIGUSR1};
+    struct sigaction quiet = {.sa_handler = show_number, .sa_flags = SA_NOCLDSTOP};
+    sigset_t all, waiting;
+
+    sigfillset(&all);
+    NEED(sigprocmask(SIG_BLOCK, &all, NULL) == 0);
+    NEED(signal(SIGCHLD, show_number) != SIG_ERR && signal(SIGURG, show_number) != SIG_ERR);
+    NEED(signal(SIGUSR1, SIG_IGN) != SIG_ERR);
+    for (int i = 0; i < 4; i++)
+        NEED(kill(getpid(), numbers[i]) == 0);
+    EVERYWHERE {
+        NEED(stop > 0 || sigaction(SIGCHLD, &quiet, NULL) == 0);
+        NEED(sigpending(&waiting) == 0);
+        for (int i = 0; i < 4; i++)
+            SHOW(sigismember(&waiting, numbers[i]));
+    }
+    NEED(sigprocmask(SIG_UNBLOCK, &all, NULL) == 0);
+    /* Without its handler it is dropped at a guest, too, and does no harm later. */
+    NEED(sigprocmask(SIG_BLOCK, &all, NULL) == 0 && kill(getpid(), SIGURG) == 0);
+    station();
+    NEED(signal(SIGURG, SIG_DFL) != SIG_ERR && sigpending(&waiting) == 0);
+    SHOW(sigismember(&waiting, SIGURG));
+    NEED(sigprocmask(SIG_UNBLOCK, &all, NULL) == 0 && kill(getpid(), SIGURG) == 0);
+}

@@ -75,4 +75,5 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("order_of_signals_for_the_process", Moves),
     ("order_of_signals_for_a_thread", Moves),
     ("thousands_of_signals_that_wait", Moves),
+    ("signals_that_an_action_would_drop", Moves),
 ];

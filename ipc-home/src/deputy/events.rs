@@ -145,7 +145,7 @@ impl Deputy {
         (event, signal): (Event, i32),
     ) -> Shadow {
         match event {
-            Event::Signal(_) => self.hide_from(&task, signal, &call, thread.pid),
+            Event::Signal(number) => self.hide_from(&task, number, &call, thread.pid),
             Event::Clone | Event::Fork | Event::Vfork => self.born(thread, &task, call.first),
             _ => {}
         }

@@ -4,7 +4,7 @@ use std::io;
 
 use bytes::Bytes;
 use migration::arrive::work::Work as Hands;
-use migration::leave::deputize::map_slot;
+use migration::leave::deputize::{deputy_action, map_slot};
 use migration::process::foothold::SLOT_BYTES;
 use migration::process::remote::Remote;
 use migration::process::tracee::{Stopped, TraceError};
@@ -252,16 +252,14 @@ impl Deputy {
     ) -> Result<Stopped, TraceError> {
         let Some(home) = self.processes.get_mut(&thread.pid) else { return Ok(task) };
         let former = home.actions.insert(signal, action).unwrap_or_default();
-        let seen = |action: SignalAction| (action.handler == IGNORE, action.flags & CHILD_FLAGS);
-        if seen(former) == seen(action) {
+        let mirrored = deputy_action(signal, action);
+        if deputy_action(signal, former) == mirrored {
             return Ok(task);
         }
         let memory = home.memory.try_clone().map_err(|_: io::Error| TraceError::Died(task.tid()))?;
         let mask = task.mask()?;
         let remote = Remote::trapping(&self.waiter, task, self.foothold.code())?;
         let mut hands = Hands { remote, memory, foothold: self.foothold };
-        let handler = if action.handler == IGNORE { IGNORE } else { 0 };
-        let mirrored = SignalAction { handler, restorer: 0, flags: action.flags & CHILD_FLAGS, mask: 0 };
         if hands.set_action(signal, mirrored).is_err() {
             tracing::debug!(signal, "a signal action was not mirrored");
         }
@@ -277,5 +275,3 @@ pub(super) fn number(nr: i64) -> u32 {
 
 /// Only a call of this size can be a piece of a larger one.
 const LARGE: i64 = 128 * 1024;
-const IGNORE: u64 = 1;
-const CHILD_FLAGS: u64 = (libc::SA_NOCLDSTOP | libc::SA_NOCLDWAIT) as u64;

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use migration::back::signals::{have_room, real_time};
 use migration::process::tracee::Stopped;
 use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume, SigInfo};
+use migration::sys::signal::{IGNORED_BY_DEFAULT, is_in};
 use migration::travel::image::{FamilyImage, ProcessImage};
 
 use super::Deputy;
@@ -29,7 +30,8 @@ impl Deputy {
         let action = self.processes.get(&thread.pid).and_then(|home| home.actions.get(&signal));
         let caught = action.is_some_and(|action| action.handler > IGNORE);
         if !caught {
-            return Delivery::Kernel(signal);
+            // A child may have been born with the stand-in for a handler that its parent has just given up.
+            return Delivery::Kernel(if is_in(IGNORED_BY_DEFAULT, signal) { 0 } else { signal });
         }
         let Ok(info) = task.signal_info() else { return Delivery::Kernel(signal) };
         self.forward_signal(thread, task.tid(), info.0.to_vec());
@@ -106,8 +108,8 @@ impl Deputy {
     /// same; calls that the kernel then ends with EINTR are made to go on.
     pub(super) fn hide_from(&self, task: &Stopped, signal: i32, call: &Call, pid: u32) {
         let action = self.processes.get(&pid).and_then(|home| home.actions.get(&signal));
-        let ignored = [libc::SIGCHLD, libc::SIGURG, libc::SIGWINCH, libc::SIGCONT].contains(&signal)
-            || action.is_some_and(|action| action.handler == IGNORE);
+        let ignored =
+            is_in(IGNORED_BY_DEFAULT, signal) || action.is_some_and(|action| action.handler == IGNORE);
         let Ok(registers) = task.registers() else { return };
         let leaked = registers.rax.cast_signed() == INTERRUPTED && leaks_interruption(u64::from(call.nr));
         if ignored && leaked && registers.rip != self.foothold.code() {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use migration::process::tracee::Running;
 use migration::procfs::{self, Signals};
 use migration::sys::seccomp::Answer;
-use migration::sys::signal::{REAL_TIME, bit};
+use migration::sys::signal::{REAL_TIME, bit, is_in};
 use migration::travel::image::SignalAction;
 
 use super::memory::View;
@@ -32,7 +32,7 @@ impl Guest {
 
     /// A signal from home waits here.
     pub(super) fn was_queued(&mut self, tid: u32, number: i32) {
-        let Some(thread) = self.threads.get_mut(&tid).filter(|_| is_real_time(number)) else { return };
+        let Some(thread) = self.threads.get_mut(&tid).filter(|_| is_in(REAL_TIME, number)) else { return };
         thread.backlog += 1;
         if thread.backlog >= BACKLOG_MAX {
             let mask = thread.told_mask.unwrap_or_else(|| signals(thread.outer).blocked);
@@ -43,14 +43,14 @@ impl Guest {
 
     /// One waits no longer.
     pub(super) fn was_taken(&mut self, tid: u32, number: i32) {
-        if let Some(thread) = self.threads.get_mut(&tid).filter(|_| is_real_time(number)) {
+        if let Some(thread) = self.threads.get_mut(&tid).filter(|_| is_in(REAL_TIME, number)) {
             thread.backlog = thread.backlog.saturating_sub(1);
         }
     }
 
     /// None of this number waits for any thread of the process, and no handler will end for it.
     fn was_discarded(&mut self, tid: u32, number: i32) {
-        let Some(pid) = self.threads.get(&tid).filter(|_| is_real_time(number)).map(|thread| thread.pid)
+        let Some(pid) = self.threads.get(&tid).filter(|_| is_in(REAL_TIME, number)).map(|thread| thread.pid)
         else {
             return;
         };
@@ -143,11 +143,6 @@ pub(super) fn is_due_a_signal(outer: u32) -> bool {
 /// A thread that is gone has none.
 fn signals(outer: u32) -> Signals {
     procfs::signals(outer).unwrap_or_default()
-}
-
-/// Of any number that a program may name.
-fn is_real_time(number: i32) -> bool {
-    (1..=64).contains(&number) && bit(number) & REAL_TIME != 0
 }
 
 /// Real-time signals that wait here for one thread, beside those that home has sent before it hears of that.

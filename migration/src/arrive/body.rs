@@ -84,7 +84,7 @@ impl Body {
         let Vessel { pid, outer, pidfd, memory, uffd, foothold, leader, vdso, shared, layout: _ } = vessel;
         let remote = Remote::unfiltered(waiter, leader, (&memory, foothold.code()))?;
         let mut work = Work { remote, memory, foothold };
-        work.process(image)?;
+        work.process(image, 0)?;
         let listener = work.install(filter, &pidfd)?;
         init.keep(listener.as_fd()).map_err(BuildError::Descriptor)?;
         // Only a hint for the scheduler: older kernels do without.

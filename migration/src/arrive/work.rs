@@ -9,6 +9,7 @@ use crate::cpu::tiles;
 use crate::process::batch::Batch;
 use crate::process::foothold::Foothold;
 use crate::process::remote::Remote;
+use crate::sys::signal::bit;
 use crate::travel::image::{MmFields, ProcessImage, SignalAction, ThreadImage};
 
 /// Calls into a process that homing holds, with memory for their arguments.
@@ -23,11 +24,11 @@ pub struct Work<'w> {
 }
 
 impl Work<'_> {
-    /// All that belongs to the process as a whole; for its first thread.
-    pub(crate) fn process(&mut self, image: &ProcessImage) -> Result<(), BuildError> {
+    /// All that belongs to the process as a whole; for its first thread. The actions of the signals in `kept` stay as they are.
+    pub(crate) fn process(&mut self, image: &ProcessImage, kept: u64) -> Result<(), BuildError> {
         self.identity(&image.mm, &image.command)?;
         let mut batch = Batch::default();
-        self.actions(&mut batch, &image.actions)?;
+        self.actions(&mut batch, &image.actions, kept)?;
         // They belong to the memory map, which is new.
         for command in MEMBARRIERS.into_iter().filter(|command| image.membarrier & command != 0) {
             batch.must("registering a membarrier", libc::SYS_membarrier, [command.into(), 0, 0, 0, 0, 0]);
@@ -72,10 +73,16 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// All 64 signal actions: the ones named, and the default for every other.
-    fn actions(&self, batch: &mut Batch, actions: &[(i32, SignalAction)]) -> Result<(), BuildError> {
+    /// The signal actions: the ones named, and the default for every other.
+    fn actions(
+        &self,
+        batch: &mut Batch,
+        actions: &[(i32, SignalAction)],
+        kept: u64,
+    ) -> Result<(), BuildError> {
         let mut all = Vec::new();
-        for signal in (1..=64).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal)) {
+        let kept = kept | bit(libc::SIGKILL) | bit(libc::SIGSTOP);
+        for signal in (1..=64).filter(|signal| kept & bit(*signal) == 0) {
             let args =
                 [u64::from(signal.unsigned_abs()), self.foothold.scratch() + all.len() as u64, 0, 8, 0, 0];
             batch.must("setting a signal action", libc::SYS_rt_sigaction, args);

@@ -112,7 +112,7 @@ pub fn let_go(
         let remote = Remote::trapping(waiter, task, foothold.code())?;
         let mut work = Work { remote, memory: open()?, foothold };
         if tid == pid {
-            work.process(&image)?;
+            work.process(&image, signals::kept_actions(&image)?)?;
         }
         let thread =
             image.threads.iter_mut().find(|thread| thread.tid == tid).ok_or(TraceError::Died(tid))?;

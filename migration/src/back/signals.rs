@@ -1,4 +1,4 @@
-//! The signals that a program brings home are older than those in home's queues, and real-time signals of one number keep their
+//! The signals that wait when a program comes home. Those that it brings are older than those in home's queues, and real-time signals of one number keep their
 //! order. The kernel only appends to a queue, but takes from a thread's before it takes from that of its process.
 
 use std::io;
@@ -7,7 +7,7 @@ use crate::arrive::vessel::BuildError;
 use crate::arrive::work::Work;
 use crate::procfs;
 use crate::sys::ptrace::{self, Queue, SigInfo};
-use crate::sys::signal::{REAL_TIME, bit};
+use crate::sys::signal::{IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
 use crate::travel::image::{ProcessImage, ThreadImage};
 
 /// Whether so many real-time signals can be queued for a process, with room to spare for what is sent until then.
@@ -50,6 +50,22 @@ pub(super) fn take_later(work: &mut Work<'_>, thread: &mut ThreadImage) -> Resul
         thread.pending.push(info.0.to_vec());
     }
     Ok(())
+}
+
+/// The signals whose action the deputy has already, and which the kernel would drop if it were set again.
+pub(super) fn kept_actions(image: &ProcessImage) -> io::Result<u64> {
+    let task = image.pid.to_string();
+    let (caught, ignored) = (procfs::signal_set(&task, "SigCgt")?, procfs::signal_set(&task, "SigIgn")?);
+    // An ignored one waits only while it is blocked, and its action has flags that a program can read back.
+    let waiting = procfs::signals(image.pid)?.waiting();
+    let mut kept = IGNORED_BY_DEFAULT & !caught & !ignored;
+    for (number, action) in image.actions.iter().filter(|(number, _)| is_in(u64::MAX, *number)) {
+        kept &= !bit(*number);
+        if action.handler == libc::SIG_IGN as u64 {
+            kept |= bit(*number) & ignored & waiting;
+        }
+    }
+    Ok(kept)
 }
 
 /// The real-time numbers among these signals, as a set.

@@ -147,6 +147,18 @@ fn drops(layout: &Layout, arg_start: u64) -> Vec<(u64, u64, bool)> {
     drops
 }
 
+/// What home's kernel has in place of a program's action: it must know what is ignored, and what becomes of children. A signal with a
+/// handler stops at the tracer and goes no further, so the default action will do, unless setting that would drop the signals that wait.
+#[must_use]
+pub fn deputy_action(number: i32, action: SignalAction) -> SignalAction {
+    let handler = match action.handler {
+        handler @ (0 | IGNORE) => handler,
+        _ if signal::is_in(signal::IGNORED_BY_DEFAULT, number) => NEVER_RUN,
+        _ => 0,
+    };
+    SignalAction { handler, flags: action.flags & CHILD_FLAGS, ..SignalAction::default() }
+}
+
 impl Work<'_> {
     /// Takes back what the kernel would write to memory that is about to go: without it the thread is killed with
     /// SIGSEGV at its next return to user mode (measured for rseq).
@@ -175,12 +187,11 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// Handlers are gone with the memory: their signals get the default action here, but stop at the tracer first.
-    /// What is ignored stays ignored, and so do the flags that say what becomes of children.
+    /// Handlers are gone with the memory.
     fn forget_handlers(&mut self, image: &ProcessImage) -> Result<(), BuildError> {
         for (signal, action) in &image.actions {
             if action.handler > IGNORE {
-                self.set_action(*signal, SignalAction { handler: 0, restorer: 0, ..*action })?;
+                self.set_action(*signal, deputy_action(*signal, *action))?;
             }
         }
         Ok(())
@@ -201,3 +212,5 @@ impl Work<'_> {
 const PAGE: u64 = 4096;
 const RSEQ_UNREGISTER: u64 = 1;
 const IGNORE: u64 = 1;
+const NEVER_RUN: u64 = 2;
+const CHILD_FLAGS: u64 = (libc::SA_NOCLDSTOP | libc::SA_NOCLDWAIT) as u64;

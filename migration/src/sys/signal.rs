@@ -14,6 +14,16 @@ pub const fn bit(number: i32) -> u64 {
 /// The signals that are queued, each in its order, where others of one number become one.
 pub const REAL_TIME: u64 = u64::MAX << 31;
 
+/// The signals whose default action is none. The kernel drops those that wait when that action is set, even if it was theirs before.
+pub const IGNORED_BY_DEFAULT: u64 =
+    bit(libc::SIGCHLD) | bit(libc::SIGCONT) | bit(libc::SIGURG) | bit(libc::SIGWINCH);
+
+/// Whether a number, which may be any, is in a set.
+#[must_use]
+pub fn is_in(set: u64, number: i32) -> bool {
+    (1..=64).contains(&number) && set & bit(number) != 0
+}
+
 /// Blocks SIGCHLD for this thread (and those it starts) and returns a descriptor that is readable when one came.
 ///
 /// # Errors
