@@ -1,6 +1,9 @@
 /* Signals that wait while a program moves. */
 #include "case.h"
 
+#include <poll.h>
+#include <sys/time.h>
+
 static void show_signal(int number, siginfo_t *info, void *context)
 {
     static int is_later;
@@ -127,4 +130,65 @@ CASE(signals_that_an_action_would_drop)
     NEED(signal(SIGURG, SIG_DFL) != SIG_ERR && sigpending(&waiting) == 0);
     SHOW(sigismember(&waiting, SIGURG));
     NEED(sigprocmask(SIG_UNBLOCK, &all, NULL) == 0 && kill(getpid(), SIGURG) == 0);
+}
+
+static int is_blocked(int number)
+{
+    sigset_t mask;
+
+    NEED(sigprocmask(SIG_BLOCK, NULL, &mask) == 0);
+    return sigismember(&mask, number);
+}
+
+static void count(int number)
+{
+    (void)number;
+    last_value++;
+}
+
+/* It comes when the call is over, under the program's own mask. */
+CASE(signal_that_a_call_blocks)
+{
+    struct timespec none = {0}, moment = {.tv_nsec = 20000000};
+    struct itimerval soon = {.it_value.tv_usec = 5000};
+    sigset_t all;
+
+    sigfillset(&all);
+    NEED(signal(SIGALRM, count) != SIG_ERR);
+    EVERYWHERE {
+        NEED(setitimer(ITIMER_REAL, &soon, NULL) == 0);
+        SHOW(ppoll(NULL, 0, &moment, &all));
+        SHOW(last_value);
+        SHOW(ppoll(NULL, 0, &none, NULL));
+        SHOW(is_blocked(SIGALRM) + is_blocked(SIGTERM));
+    }
+}
+
+static void *suspend_again_and_again(void *is_over)
+{
+    sigset_t user, none;
+
+    sigemptyset(&none);
+    sigemptyset(&user);
+    sigaddset(&user, SIGUSR1);
+    NEED(pthread_sigmask(SIG_BLOCK, &user, NULL) == 0);
+    while (!*(_Atomic int *)is_over)
+        NEED(raise(SIGUSR1) == 0 && sigsuspend(&none) < 0 && is_blocked(SIGUSR1));
+    return NULL;
+}
+
+/* The moves meet threads between such a call and its handler. */
+CASE(masks_of_calls_end_with_them)
+{
+    _Atomic int is_over = 0;
+    pthread_t threads[8];
+
+    NEED(signal(SIGUSR1, count) != SIG_ERR);
+    for (int i = 0; i < 8; i++)
+        NEED(pthread_create(&threads[i], NULL, suspend_again_and_again, &is_over) == 0);
+    for (int i = 0; i < 9; i++)
+        station();
+    is_over = 1;
+    for (int i = 0; i < 8; i++)
+        NEED(pthread_join(threads[i], NULL) == 0);
 }

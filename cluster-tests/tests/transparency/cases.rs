@@ -76,4 +76,6 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("order_of_signals_for_a_thread", Moves),
     ("thousands_of_signals_that_wait", Moves),
     ("signals_that_an_action_would_drop", Moves),
+    ("signal_that_a_call_blocks", Moves),
+    ("masks_of_calls_end_with_them", Moves),
 ];

@@ -19,7 +19,8 @@ use crate::protocol::FileClass;
 use crate::syscall::rest;
 
 impl Guest {
-    /// True while some thread is in the middle of something that must end first: a clone, an exec, a mapping, a direct way.
+    /// True while some thread is in the middle of something that must end first: a clone, an exec, a mapping, a direct way, the
+    /// start of a handler.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         if self.direct.is_busy() {
@@ -28,6 +29,8 @@ impl Guest {
         self.threads.values().any(|thread| {
             thread.birth.is_some()
                 || thread.lends_memory_to.is_some()
+                // It has two masks, and an image has one.
+                || thread.deliver_under.is_some()
                 || match &thread.standing {
                     Standing::Trapped(_, Trapped::Homeward) => false,
                     Standing::Trapped(..)

@@ -40,7 +40,9 @@ impl Guest {
             return;
         }
         if matches!(thread.standing, Standing::Waiting(..)) {
-            thread.deliver_under = thread.mask_in_call;
+            // One that the call blocks has come before or behind it, under the program's own mask.
+            let lets_it_in = |mask: &u64| !signal::is_in(*mask, info.signo());
+            thread.deliver_under = thread.mask_in_call.filter(lets_it_in).or(thread.deliver_under);
             thread.was_woken = true;
         } else {
             thread.was_signalled = true;
