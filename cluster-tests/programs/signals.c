@@ -11,6 +11,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/epoll.h>
+#include <sys/prctl.h>
 #include <sys/time.h>
 #include <sys/wait.h>
 #include <time.h>
@@ -82,7 +83,9 @@ static void interrupted_calls(void)
     catch(SIGALRM, SA_RESTART);
     alarms(20);
     show("nanosleep, never restarted", nanosleep(&long_time, &left));
-    printf("  time left: %s\n", left.tv_sec > 1 && left.tv_sec < 10 ? "right" : "wrong");
+    /* The kernel counts the timer's slack in, so a sleep that is ended at once has a little more left than it had. */
+    long left_ns = left.tv_sec * 1000000000 + left.tv_nsec - prctl(PR_GET_TIMERSLACK);
+    printf("  time left: %s\n", left.tv_sec > 1 && left_ns < 10000000000 ? "right" : "wrong");
     int epoll = epoll_create1(0);
     catch(SIGALRM, SA_RESTART);
     alarms(20);

@@ -192,3 +192,24 @@ CASE(masks_of_calls_end_with_them)
     for (int i = 0; i < 8; i++)
         NEED(pthread_join(threads[i], NULL) == 0);
 }
+
+/* Home takes the second one for caught, too. */
+CASE(handler_for_one_signal_only)
+{
+    struct sigaction once = {.sa_handler = count, .sa_flags = SA_RESETHAND};
+    struct timespec moment = {.tv_nsec = 20000000};
+    sigset_t urgent, none;
+
+    sigemptyset(&none);
+    sigemptyset(&urgent);
+    sigaddset(&urgent, SIGURG);
+    NEED(sigprocmask(SIG_BLOCK, &urgent, NULL) == 0);
+    EVERYWHERE {
+        NEED(sigaction(SIGURG, &once, NULL) == 0);
+        for (int i = 0; i < 2; i++) {
+            NEED(raise(SIGURG) == 0);
+            SHOW(ppoll(NULL, 0, &moment, &none));
+            SHOW(last_value + 10 * is_blocked(SIGURG));
+        }
+    }
+}

@@ -78,4 +78,5 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("signals_that_an_action_would_drop", Moves),
     ("signal_that_a_call_blocks", Moves),
     ("masks_of_calls_end_with_them", Moves),
+    ("handler_for_one_signal_only", Moves),
 ];

@@ -13,7 +13,8 @@ use migration::travel::image::{ProcessImage, Rest, ThreadImage};
 use super::answers::let_it_sleep;
 use super::calls::before_call;
 use super::signals::original;
-use super::state::{Again, InFlight, Kind, Standing, Thread, Trapped, Waiting};
+use super::state::{Again, InFlight, Kind, Standing, Trapped, Waiting};
+use super::thread::Thread;
 use super::{Guest, running};
 use crate::protocol::FileClass;
 use crate::syscall::rest;
@@ -30,7 +31,7 @@ impl Guest {
             thread.birth.is_some()
                 || thread.lends_memory_to.is_some()
                 // It has two masks, and an image has one.
-                || thread.deliver_under.is_some()
+                || thread.deliver_under.or(thread.own_mask).is_some()
                 || match &thread.standing {
                     Standing::Trapped(_, Trapped::Homeward) => false,
                     Standing::Trapped(..)

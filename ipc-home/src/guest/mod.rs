@@ -34,6 +34,7 @@ mod settle;
 mod signals;
 mod state;
 mod stepping;
+mod thread;
 
 pub use effect::Effect;
 pub use homeward::Terms;
@@ -59,7 +60,8 @@ use migration::travel::tracking::SharedWritten;
 use transport::KeyHash;
 
 use crate::protocol::{FromBody, ToBody};
-use state::{Again, Standing, Thread, Trapped};
+use state::{Again, Standing, Trapped};
+use thread::Thread;
 
 /// All bodies of one family at this node.
 #[derive(Debug)]

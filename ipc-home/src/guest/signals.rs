@@ -4,11 +4,13 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use migration::process::tracee::Stopped;
+use migration::procfs;
 use migration::sys::ptrace::{Registers, Resume, SigInfo};
 use migration::sys::wait::Event;
 use migration::sys::{procvm, signal};
 
 use super::effect::Effect;
+use super::masks::is_due_a_signal;
 use super::memory::View;
 use super::state::{Standing, Trapped};
 use super::{Guest, running};
@@ -82,12 +84,25 @@ impl Guest {
     pub(super) fn enter_handler(&mut self, tid: u32, task: Stopped, number: i32) -> Standing {
         let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
         thread.interrupted_at_home = false;
-        match thread.deliver_under.take() {
-            Some(mask) => {
-                // The mask of the call was in force; the frame must hold the program's own.
-                task.resume(Resume::Step, number)
-                    .map_or(Standing::Lost, |task| Standing::Entering(task, mask))
-            }
+        if thread.own_mask.is_none() && thread.again.is_none() {
+            return running(task.resume(Resume::Cont, number));
+        }
+        // Home does not hear that a handler was for one signal only, and job control sends signals here that have none.
+        let has = |key| {
+            procfs::signal_set(&task.tid().to_string(), key).is_ok_and(|set| signal::is_in(set, number))
+        };
+        if has("SigCgt") {
+            // The call that a move has interrupted ends here, or begins anew; a later one like it is another.
+            thread.again = None;
+            let Some(own) = thread.own_mask.take() else { return running(task.resume(Resume::Cont, number)) };
+            // The mask of the call is in force; the frame must hold the program's own.
+            return task
+                .resume(Resume::Step, number)
+                .map_or(Standing::Lost, |task| Standing::Entering(task, own));
+        }
+        let is_ignored = || signal::is_in(signal::IGNORED_BY_DEFAULT, number) || has("SigIgn");
+        match thread.own_mask.take_if(|_| is_ignored() && !is_due_a_signal(task.tid())) {
+            Some(own) => running(task.set_mask(own).and_then(|()| task.resume(Resume::Cont, 0))),
             None => running(task.resume(Resume::Cont, number)),
         }
     }
@@ -95,9 +110,9 @@ impl Guest {
     /// The stop that was asked for together with a restart code, or with a signal under another mask.
     pub(super) fn after_interrupt(&mut self, tid: u32, task: Stopped) -> Standing {
         let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
-        if let Some(temporary) = thread.deliver_under {
+        if let Some(temporary) = thread.deliver_under.take() {
             let Ok(own) = task.mask() else { return Standing::Lost };
-            thread.deliver_under = Some(own);
+            thread.own_mask.get_or_insert(own);
             if task.set_mask(temporary).is_err() {
                 return Standing::Lost;
             }

@@ -9,20 +9,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use migration::arrive::sharing::SharedMemory;
 use migration::process::foothold::Foothold;
 use migration::process::tracee::{Running, Stopped};
-use migration::sys::ptrace::{RESTART_ALWAYS, Registers, SigInfo};
+use migration::sys::ptrace::{RESTART_ALWAYS, Registers};
 use migration::travel::image::{Rest, SpecialVma};
 use migration::travel::layout::Side;
 use migration::travel::reports::Reports;
-use migration::travel::supplement::{Account, Spent};
+use migration::travel::supplement::Account;
 use migration::travel::tracking::SharedWritten;
 use migration::vdso::Vdso;
 
 use super::answers::is_restart;
-use super::direct::{Progress, Sight};
+use super::direct::Progress;
 use super::stepping::Stepping;
 use crate::protocol::FileClass;
 use crate::syscall::marshal::{Scatter, Split};
@@ -225,78 +224,4 @@ pub(super) struct Birth {
     pub(super) pidfd: Option<u64>,
     /// Home's answer; 0 before.
     pub(super) tid: u32,
-}
-
-/// A thread of a body.
-#[derive(Debug)]
-pub(super) struct Thread {
-    pub(super) pid: u32,
-    pub(super) outer: u32,
-    /// Calls made so far: the number of the last one.
-    pub(super) seq: u64,
-    pub(super) standing: Standing,
-    pub(super) birth: Option<Birth>,
-    pub(super) sight: Sight,
-    /// Its processor time at former nodes.
-    pub(super) spent_before: Spent,
-    /// The child that runs on this thread's memory until it has a program of its own: no signal or stop reaches the
-    /// thread before.
-    pub(super) lends_memory_to: Option<u32>,
-    /// The mask that a call has put in force for its own duration.
-    pub(super) mask_in_call: Option<u64>,
-    /// A signal came while that mask was in force.
-    pub(super) deliver_under: Option<u64>,
-    /// A signal has woken it in the call that it waits in.
-    pub(super) was_woken: bool,
-    /// A signal was queued since its last call was taken up, when it seemed to run: it may have been in the next one already.
-    pub(super) was_signalled: bool,
-    /// The mask that home was told last; before that it has the one from the last node.
-    pub(super) told_mask: Option<u64>,
-    /// What home blocks beside that, since enough of it waits here.
-    pub(super) kept_at_home: u64,
-    /// About so many real-time signals wait here for it.
-    pub(super) backlog: usize,
-    /// A signal has interrupted its call where that was executed, and it does not know yet.
-    pub(super) interrupted_at_home: bool,
-    /// Frozen during a call.
-    pub(super) in_flight: Option<InFlight>,
-    /// The answer to that call, come before the thread stood still.
-    pub(super) early_answer: Option<(i64, FileClass, Bytes)>,
-    /// The call that it will issue again.
-    pub(super) again: Option<Again>,
-    /// Signals that home has told of: the number of the last one.
-    pub(super) signals: u64,
-    /// Frozen at the delivery of this signal.
-    pub(super) held_signal: Option<SigInfo>,
-    /// Registers to give back at the first stop of a new task.
-    pub(super) first_registers: Option<(u64, u64)>,
-}
-
-impl Thread {
-    pub(super) fn new(pid: u32, outer: u32, seq: u64, standing: Standing) -> Thread {
-        Thread {
-            pid,
-            outer,
-            seq,
-            standing,
-            birth: None,
-            sight: Sight::default(),
-            spent_before: Spent::default(),
-            lends_memory_to: None,
-            mask_in_call: None,
-            deliver_under: None,
-            was_woken: false,
-            was_signalled: false,
-            told_mask: None,
-            kept_at_home: 0,
-            backlog: 0,
-            interrupted_at_home: false,
-            in_flight: None,
-            early_answer: None,
-            again: None,
-            signals: 0,
-            held_signal: None,
-            first_registers: None,
-        }
-    }
 }
