@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use syscalls::vocabulary::{Class, CloneFlags, Special};
 
-use super::sharers;
+use super::twins;
 use super::waits::Call;
 use crate::process::foothold::SLOTS_MAX;
 use crate::procfs;
@@ -34,7 +34,7 @@ pub fn of(pid: u32) -> io::Result<Vec<String>> {
         }
     }
     if reasons.is_empty()
-        && let Some(twin) = sharers::twin(pid)?
+        && let Some(twin) = twins::any(pid)?
     {
         reasons.push(same_memory(twin));
     }
@@ -46,7 +46,7 @@ pub fn of(pid: u32) -> io::Result<Vec<String>> {
 /// # Errors
 /// As [`of`].
 pub fn of_frozen(pid: u32) -> io::Result<Vec<String>> {
-    Ok(own(pid)?.into_iter().chain(sharers::young_twin(pid).map(same_memory)).collect())
+    Ok(own(pid)?.into_iter().chain(twins::among_children(pid).map(same_memory)).collect())
 }
 
 fn same_memory(twin: u32) -> String {

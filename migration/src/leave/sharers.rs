@@ -5,13 +5,11 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use rustix::fs::{SealFlags, fcntl_get_seals};
 
 use super::segments;
 use crate::procfs::{self, MapLine};
-use crate::sys::kcmp;
 use crate::travel::shared;
 
 /// Who moves together.
@@ -156,35 +154,6 @@ pub fn has_strangers(memory: u64, known: &[u32]) -> bool {
     others.any(|pid| has_mapped(pid) || has_open(pid, &BTreeSet::from([memory])))
 }
 
-/// Another process whose memory is the very same, as `clone` with `CLONE_VM` makes it.
-///
-/// # Errors
-/// When the processes cannot be listed.
-pub fn twin(pid: u32) -> io::Result<Option<u32>> {
-    let is_twin = |other: &u32| *other != pid && kcmp::have_same_memory(pid, *other);
-    Ok(pids()?.into_iter().find(is_twin))
-}
-
-/// The same among the children of a process that stands still, which it may have made since that was asked. The child of a `vfork` lets
-/// its parent go on a moment before it gives up the memory, and is waited for.
-#[must_use]
-pub fn young_twin(pid: u32) -> Option<u32> {
-    let children = |tid| procfs::text(format!("/proc/{pid}/task/{tid}/children")).ok();
-    let lists: Vec<String> = procfs::threads(pid).ok()?.into_iter().filter_map(children).collect();
-    let began = Instant::now();
-    lists.iter().flat_map(|list| list.split_whitespace()).filter_map(|child| child.parse().ok()).find(
-        |child| {
-            while kcmp::have_same_memory(pid, *child) {
-                if began.elapsed() > VFORK_ENDS_WITHIN {
-                    return true;
-                }
-                std::thread::sleep(VFORK_LOOK);
-            }
-            false
-        },
-    )
-}
-
 /// The memory of one process, or of several, that others may have, too.
 #[derive(Debug, Default)]
 struct Sharing {
@@ -253,14 +222,10 @@ pub fn open_in(pid: u32) -> impl Iterator<Item = u64> {
         .filter_map(|link| shared::of_file(&fs::metadata(link).ok()?))
 }
 
-fn pids() -> io::Result<BTreeSet<u32>> {
+pub(super) fn pids() -> io::Result<BTreeSet<u32>> {
     let names = fs::read_dir("/proc")?.flatten().map(|entry| entry.file_name());
     Ok(names.filter_map(|name| name.to_str()?.parse().ok()).collect())
 }
-
-/// Microseconds, where the child has a processor.
-const VFORK_ENDS_WITHIN: Duration = Duration::from_secs(1);
-const VFORK_LOOK: Duration = Duration::from_micros(100);
 
 /// Of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;

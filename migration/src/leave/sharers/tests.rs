@@ -1,6 +1,7 @@
 use std::process::{Child, Command, Stdio};
 
 use super::*;
+use crate::leave::twins;
 
 /// A python program that has said that it is ready.
 fn python(script: &str) -> Child {
@@ -29,7 +30,7 @@ print(end='x', flush=True); os.read(0, 1)",
     let mut sharers = Sharers::of(child.id()).unwrap();
     assert_eq!((sharers.pids[0], sharers.pids.len(), sharers.obstacles().len()), (child.id(), 3, 0));
     assert_eq!((sharers.shared_bytes(), sharers.have_grown().unwrap()), (1 << 16, false));
-    assert_eq!((twin(child.id()).unwrap(), young_twin(child.id())), (None, None));
+    assert_eq!((twins::any(child.id()).unwrap(), twins::among_children(child.id())), (None, None));
     end(child);
 }
 
@@ -76,8 +77,8 @@ libc, stack = ctypes.CDLL(None), ctypes.create_string_buffer(1 << 16)
 libc.clone(libc.getchar, ctypes.byref(stack, 1 << 15), 0x100 | 17, None)
 print(end='x', flush=True); os.wait()",
     );
-    let found = young_twin(child.id());
-    assert!(found.is_some() && found == twin(child.id()).unwrap());
+    let found = twins::among_children(child.id());
+    assert!(found.is_some() && found == twins::any(child.id()).unwrap());
     end(child);
 }
 
