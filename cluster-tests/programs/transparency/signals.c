@@ -213,3 +213,19 @@ CASE(handler_for_one_signal_only)
         }
     }
 }
+
+static void wait_in_second(int number)
+{
+    count(number);
+    if (last_value == 2)
+        station();
+}
+
+/* The move at its second station fails. */
+CASE(handler_that_a_failed_move_meets)
+{
+    NEED(signal(SIGUSR1, wait_in_second) != SIG_ERR);
+    station();
+    for (int sent = 1; sent <= 3; sent++)
+        NEED(kill(getpid(), SIGUSR1) == 0 && last_value == sent);
+}

@@ -24,6 +24,7 @@ fn main() -> ExitCode {
         .on_namespaces("a_file_that_root_may_not_read", settings::private_file)
         .on_namespaces("memory_files_that_are_no_programs", settings::memfd_noexec)
         .on_namespaces("a_sleep_goes_on_through_returns_that_fail", settings::failed_returns)
+        .on_namespaces("signals_come_after_a_hop_that_fails", settings::failed_hop)
         .run()
 }
 

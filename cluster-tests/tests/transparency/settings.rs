@@ -6,7 +6,7 @@ use cluster_tests::lab::{Program, User};
 use cluster_tests::support::{PATIENCE, migrate, restart, try_to_migrate, wait_for};
 
 use super::cases::Course;
-use super::{PROGRAM, compare, lab};
+use super::{PROGRAM, compare, lab, play};
 
 pub(crate) fn private_file() {
     let lab = lab();
@@ -44,4 +44,14 @@ pub(crate) fn failed_returns() {
     });
     assert!(failures > 0, "no return has failed");
     assert_eq!(running.finish(PATIENCE).unwrap().code, 0);
+}
+
+/// Home has taken the handler's mask for the next guest by then.
+pub(crate) fn failed_hop() {
+    let lab = lab();
+    restart(&lab, 3..=3, &[], &[("HOMING_FAIL", "guest.accept:kill")]);
+    let (code, output) = play(&lab, "handler_that_a_failed_move_meets", |pid, to| {
+        assert_eq!(try_to_migrate(&lab, pid, to).is_ok(), to == "n2", "the move to {to}");
+    });
+    assert_eq!((code, output.as_str()), (0, "station\nstation"));
 }

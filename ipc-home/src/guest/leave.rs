@@ -214,9 +214,13 @@ impl Guest {
     /// Lets a frozen family go on here after all. Calls in flight are issued again under their numbers.
     pub fn thaw(&mut self) {
         self.freezing = false;
-        self.captured = false;
+        let was_captured = std::mem::take(&mut self.captured);
         self.has_asked_home = false;
         for thread in self.threads.values_mut() {
+            if was_captured {
+                // Home may have taken the mask of the image, which can be a handler's.
+                (thread.told_mask, thread.kept_at_home) = (None, 0);
+            }
             thread.early_answer = None;
             if thread.in_flight.take().is_some() {
                 thread.seq -= 1;

@@ -2,7 +2,7 @@
 //!
 //! Home is not told what a handler blocks, so real-time signals that come faster than they are handled would pile up here, where no
 //! sender is told of a full queue and a move has no room for them. Their number is then *kept at home*: it is in the mask there until
-//! none of them waits here. The program cannot tell, since it blocks that number whenever it runs while one waits.
+//! none of them waits here. That delays no handler, since the thread blocks that number whenever it runs while one waits.
 
 use bytes::Bytes;
 use migration::process::tracee::Running;
