@@ -2,7 +2,7 @@
 
 mod signals;
 
-pub use signals::{Signals, signal_set, signals};
+pub use signals::{Signals, signals};
 
 use std::collections::HashMap;
 use std::fs;

@@ -7,7 +7,7 @@ use crate::syscall::rest::needs_memory;
 use bytes::Bytes;
 use migration::leave::deputize::ShadowThread;
 use migration::process::tracee::{Stopped, TraceError};
-use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
+use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers, SigInfo};
 use migration::sys::signal;
 use migration::sys::wait::Event;
 use migration::travel::image::{FamilyImage, SignalAction};
@@ -46,7 +46,7 @@ impl Deputy {
         for (tid, held) in std::mem::take(&mut self.held) {
             let Some(mut thread) = self.threads.remove(&tid) else { continue };
             for info in held {
-                let signal = signal_number(&info);
+                let signal = SigInfo::of(&info).map_or(0, |info| info.signo());
                 let home = self.processes.get(&thread.pid);
                 let action = home.and_then(|home| home.actions.get(&signal));
                 if action.is_some_and(|action| action.handler > IGNORE) {
@@ -235,11 +235,6 @@ fn go_on_at_home(task: &Stopped, call: &Call) -> Result<(), TraceError> {
         _ => return Ok(()),
     };
     task.set_registers(&Registers { rax: instead.cast_unsigned(), ..registers })
-}
-
-/// The first field of a `siginfo_t`.
-fn signal_number(info: &[u8]) -> i32 {
-    info.first_chunk().map_or(0, |number| i32::from_ne_bytes(*number))
 }
 
 const INTERRUPTED: i64 = -(libc::EINTR as i64);

@@ -136,8 +136,7 @@ impl Guest {
 
 /// Whether a signal waits for a thread that does not block it.
 pub(super) fn is_due_a_signal(outer: u32) -> bool {
-    let signals = signals(outer);
-    signals.waiting() & !signals.blocked != 0
+    signals(outer).is_due()
 }
 
 /// A thread that is gone has none.

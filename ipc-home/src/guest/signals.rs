@@ -10,7 +10,6 @@ use migration::sys::wait::Event;
 use migration::sys::{procvm, signal};
 
 use super::effect::Effect;
-use super::masks::is_due_a_signal;
 use super::memory::View;
 use super::state::{Standing, Trapped};
 use super::{Guest, running};
@@ -88,10 +87,8 @@ impl Guest {
             return running(task.resume(Resume::Cont, number));
         }
         // Home does not hear that a handler was for one signal only, and job control sends signals here that have none.
-        let has = |key| {
-            procfs::signal_set(&task.tid().to_string(), key).is_ok_and(|set| signal::is_in(set, number))
-        };
-        if has("SigCgt") {
+        let here = procfs::signals(task.tid()).unwrap_or_default();
+        if signal::is_in(here.caught, number) {
             // The call that a move has interrupted ends here, or begins anew; a later one like it is another.
             thread.again = None;
             let Some(own) = thread.own_mask.take() else { return running(task.resume(Resume::Cont, number)) };
@@ -100,8 +97,8 @@ impl Guest {
                 .resume(Resume::Step, number)
                 .map_or(Standing::Lost, |task| Standing::Entering(task, own));
         }
-        let is_ignored = || signal::is_in(signal::IGNORED_BY_DEFAULT, number) || has("SigIgn");
-        match thread.own_mask.take_if(|_| is_ignored() && !is_due_a_signal(task.tid())) {
+        let is_ignored = signal::is_in(signal::IGNORED_BY_DEFAULT | here.ignored, number);
+        match thread.own_mask.take_if(|_| is_ignored && !here.is_due()) {
             Some(own) => running(task.set_mask(own).and_then(|()| task.resume(Resume::Cont, 0))),
             None => running(task.resume(Resume::Cont, number)),
         }

@@ -1,5 +1,5 @@
-//! The signals that wait when a program comes home. Those that it brings are older than those in home's queues, and real-time signals of one number keep their
-//! order. The kernel only appends to a queue, but takes from a thread's before it takes from that of its process.
+//! The signals that wait when a program comes home. Those that it brings are older than those in home's queues, and real-time signals
+//! of one number keep their order. The kernel only appends to a queue, but takes from a thread's before that of its process.
 
 use std::io;
 
@@ -54,15 +54,13 @@ pub(super) fn take_later(work: &mut Work<'_>, thread: &mut ThreadImage) -> Resul
 
 /// The signals whose action the deputy has already, and which the kernel would drop if it were set again.
 pub(super) fn kept_actions(image: &ProcessImage) -> io::Result<u64> {
-    let task = image.pid.to_string();
-    let (caught, ignored) = (procfs::signal_set(&task, "SigCgt")?, procfs::signal_set(&task, "SigIgn")?);
-    // An ignored one waits only while it is blocked, and its action has flags that a program can read back.
-    let waiting = procfs::signals(image.pid)?.waiting();
-    let mut kept = IGNORED_BY_DEFAULT & !caught & !ignored;
+    let deputy = procfs::signals(image.pid)?;
+    let mut kept = IGNORED_BY_DEFAULT & !deputy.caught & !deputy.ignored;
     for (number, action) in image.actions.iter().filter(|(number, _)| is_in(u64::MAX, *number)) {
         kept &= !bit(*number);
         if action.handler == libc::SIG_IGN as u64 {
-            kept |= bit(*number) & ignored & waiting;
+            // An ignored one waits only while it is blocked, and its action has flags that a program can read back.
+            kept |= bit(*number) & deputy.ignored & deputy.waiting();
         }
     }
     Ok(kept)

@@ -60,9 +60,7 @@ pub fn capture(
     let pid = frozen.pid;
     let proc = |error| CaptureError::Proc(pid, error);
     let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem")).map_err(proc)?;
-    let task = pid.to_string();
-    let special = procfs::signal_set(&task, "SigCgt").map_err(proc)?
-        | procfs::signal_set(&task, "SigIgn").map_err(proc)?;
+    let special = procfs::signals(pid).map(|signals| signals.caught | signals.ignored).map_err(proc)?;
     let mut image = ProcessImage {
         pid,
         command: procfs::command(pid).map_err(proc)?,
@@ -72,7 +70,8 @@ pub fn capture(
     };
     let mut injected =
         Injected { has_timer: false, scratch: 0, memory: &memory, actions: special, image: &mut image };
-    // At home they stay in the queues of the threads that become the deputy.
+    // At home they stay in the queues of the threads that become the deputy. A body's are read first, so that all threads are
+    // still in `frozen` if there are too many.
     let mut pending = match access {
         Access::Healing(_) => Vec::new(),
         Access::Trap { .. } => {

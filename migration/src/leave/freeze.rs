@@ -118,7 +118,7 @@ impl Frozen {
     fn take(&mut self, seized: Vec<Running>, waiter: &Waiter) -> Option<FreezeError> {
         let mut failure = None;
         let vdso = if seized.is_empty() { None } else { Vdso::of(self.pid).ok() };
-        let caught = procfs::signal_set(&self.pid.to_string(), "SigCgt").unwrap_or(0);
+        let caught = procfs::signals(self.pid).unwrap_or_default().caught;
         for task in seized {
             let stopped = waiter.next(task).and_then(|(task, event)| match event {
                 Event::Stop(libc::SIGTRAP) => up_to_signal(task, caught, waiter),
@@ -250,7 +250,7 @@ mod tests {
     fn a_signal_that_waits_comes_before_whatever_the_program_does_next() {
         let waiter = Waiter::new().unwrap();
         let (mut child, task) = stopped("trap : USR1; read line", &waiter);
-        let caught = procfs::signal_set(&child.id().to_string(), "SigCgt").unwrap();
+        let caught = procfs::signals(child.id()).unwrap().caught;
         let (task, event) = up_to_signal(task, caught, &waiter).unwrap();
         assert_eq!(event, Event::Stop(libc::SIGTRAP), "none waits");
         signal::kill(child.id(), libc::SIGUSR1).unwrap();

@@ -2,17 +2,9 @@
 
 use std::io;
 
-use super::{bad, parse_status, status_value, text};
+use super::{bad, parse_status, text};
 
-/// A signal set of `/proc/PID/status` (`SigBlk`, `SigCgt`, ...), bit n-1 for signal n.
-///
-/// # Errors
-/// When it cannot be read.
-pub fn signal_set(task: &str, key: &str) -> io::Result<u64> {
-    u64::from_str_radix(&status_value(task, key)?, 16).map_err(|_| bad())
-}
-
-/// The signals of a thread at one moment, as such sets.
+/// The signals of a thread at one moment, as sets with bit n-1 for signal n.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Signals {
     /// They wait for this thread.
@@ -21,6 +13,10 @@ pub struct Signals {
     pub for_process: u64,
     /// Its mask.
     pub blocked: u64,
+    /// Its process has a handler for them.
+    pub caught: u64,
+    /// Their action is `SIG_IGN`.
+    pub ignored: u64,
 }
 
 impl Signals {
@@ -29,9 +25,15 @@ impl Signals {
     pub fn waiting(&self) -> u64 {
         self.for_thread | self.for_process
     }
+
+    /// Whether one waits that the thread does not block.
+    #[must_use]
+    pub fn is_due(&self) -> bool {
+        self.waiting() & !self.blocked != 0
+    }
 }
 
-/// What waits for a thread, and what it blocks.
+/// All sets of a thread, by one read.
 ///
 /// # Errors
 /// When the thread is gone.
@@ -39,5 +41,11 @@ pub fn signals(tid: u32) -> io::Result<Signals> {
     let status = text(format!("/proc/{tid}/status"))?;
     let set =
         |key| parse_status(&status, key).and_then(|set| u64::from_str_radix(set, 16).ok()).ok_or_else(bad);
-    Ok(Signals { for_thread: set("SigPnd")?, for_process: set("ShdPnd")?, blocked: set("SigBlk")? })
+    Ok(Signals {
+        for_thread: set("SigPnd")?,
+        for_process: set("ShdPnd")?,
+        blocked: set("SigBlk")?,
+        caught: set("SigCgt")?,
+        ignored: set("SigIgn")?,
+    })
 }
