@@ -25,6 +25,7 @@ fn main() -> ExitCode {
         .on_namespaces("memory_files_that_are_no_programs", settings::memfd_noexec)
         .on_namespaces("a_sleep_goes_on_through_returns_that_fail", settings::failed_returns)
         .on_namespaces("signals_come_after_a_hop_that_fails", settings::failed_hop)
+        .on_namespaces("anonymous_memory_over_a_file_stays_zero", settings::tracked_anonymous_memory)
         .run()
 }
 

@@ -48,9 +48,19 @@ pub(crate) fn failed_returns() {
 
 /// Home has taken the handler's mask for the next guest by then.
 pub(crate) fn failed_hop() {
+    play_with_failed_hop("handler_that_a_failed_move_meets");
+}
+
+/// The pre-copy of the failed migration has registered all anonymous memory with the userfaultfd.
+pub(crate) fn tracked_anonymous_memory() {
+    play_with_failed_hop("anonymous_memory_over_a_file");
+}
+
+/// Runs a case with two stations, whose second migration fails after its memory was sent.
+fn play_with_failed_hop(name: &str) {
     let lab = lab();
     restart(&lab, 3..=3, &[], &[("HOMING_FAIL", "guest.accept:kill")]);
-    let (code, output) = play(&lab, "handler_that_a_failed_move_meets", |pid, to| {
+    let (code, output) = play(&lab, name, |pid, to| {
         assert_eq!(try_to_migrate(&lab, pid, to).is_ok(), to == "n2", "the move to {to}");
     });
     assert_eq!((code, output.as_str()), (0, "station\nstation"));

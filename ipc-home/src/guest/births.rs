@@ -1,7 +1,6 @@
 //! New threads and processes: home makes its half first and gives the id, the guest makes the other half under it.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -18,6 +17,7 @@ use super::answers::is_restart;
 use super::calls::skip;
 use super::clone::{CLONE_PARENT, CLONE_VFORK, CLONE_VM, is_thread, request};
 use super::effect::Effect;
+use super::fetches::Fetches;
 use super::memory::View;
 use super::state::{Birth, BodyProcess, Standing, Trapped};
 use super::thread::Thread;
@@ -256,7 +256,7 @@ impl Guest {
             borrows_memory: !own_memory,
             account: Account::default(),
             written: if own_memory { process.written.forked() } else { process.written.clone() },
-            fetching: BTreeMap::new(),
+            fetches: Fetches::default(),
             forked_uffd: None,
             ending: false,
         };

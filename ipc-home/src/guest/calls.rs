@@ -85,7 +85,7 @@ impl Guest {
             Class::Special(Special::Mremap) if self.touches_home(tid, args[0], args[1]) => {
                 self.call_at_home(tid, task, call, ("mremap of a file mapping", libc::ENOMEM))
             }
-            Class::Special(Special::Mremap) => self.answer(tid, task, id, Answer::Continue),
+            Class::Special(Special::Mremap) => self.remap(tid, task, &call),
             _ => self.route(tid, task, call),
         }
     }

@@ -10,15 +10,17 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use migration::process::remote::Remote;
-use migration::process::tracee::Stopped;
+use migration::process::tracee::{Running, Stopped};
+use migration::procfs;
 use migration::sys::ptrace::{Registers, Resume};
+use migration::sys::seccomp::Answer;
 use migration::sys::uffd::{self, Watch};
 use migration::sys::wait::Event;
 use migration::travel::image::{Advice, Backing, Vma};
 use migration::travel::layout;
 
 use super::calls::skip;
-use super::state::{Standing, Trapped};
+use super::state::{Standing, Trapped, Waiting};
 use super::{Guest, running, waits};
 use crate::protocol::{FromBody, SharedPart};
 
@@ -200,20 +202,37 @@ impl Guest {
         touches(&process.from_home) || touches(&process.sharing)
     }
 
+    /// Lets the guest's kernel run an `mremap` of anonymous memory.
+    pub(super) fn remap(&mut self, tid: u32, task: Running, call: &Waiting) -> Standing {
+        let [start, length, new_length, ..] = call.args;
+        let growth = start.saturating_add(length)..start.saturating_add(new_length);
+        // Tracked memory that grows in place stays registered, so it would accept the pages of a file that was unmapped there.
+        if let Some(process) = self.threads.get(&tid).and_then(|thread| self.processes.get_mut(&thread.pid))
+            && process.fetches.overlap(&growth)
+            && is_unmapped(process.outer, &growth)
+        {
+            process.fetches.invalidate(growth);
+        }
+        self.answer(tid, task, call.notification, Answer::Continue)
+    }
+
     /// From now on, missing pages of this range are asked of home.
     fn watch(&mut self, tid: u32, addr: u64, length: u64) -> bool {
         let Some(pid) = self.threads.get(&tid).map(|thread| thread.pid) else { return false };
         let Some(process) = self.processes.get_mut(&pid) else { return false };
         process.from_home.push(addr..addr + length);
-        for (start, fetching) in &mut process.fetching {
-            fetching.outdated |= *start < addr + length && addr < fetching.end;
-        }
+        process.fetches.invalidate(addr..addr + length);
         let watched = uffd::register(process.reports.uffd(), addr, length, Watch::MissingAndWrites)
             .inspect_err(|errno| tracing::error!(pid, addr, length, %errno, "a mapping cannot be watched"))
             .is_ok();
         process.written.renew(addr..addr + length);
         watched
     }
+}
+
+fn is_unmapped(outer: u32, range: &Range<u64>) -> bool {
+    let maps = procfs::maps(outer).unwrap_or_default();
+    !maps.iter().any(|map| map.start < range.end && range.start < map.end)
 }
 
 /// What a body must not map at a guest: its name for `homing why`, and the errno for whoever may not come home for it.

@@ -11,7 +11,7 @@ use migration::travel::pages::{PAGE, PAGE_BYTES};
 
 use super::Guest;
 use super::effect::Effect;
-use super::state::{BodyProcess, Fetching, Kind, Standing, Trapped};
+use super::state::{BodyProcess, Kind, Standing, Trapped};
 use crate::syscall::marshal::{Fault, Memory};
 
 /// A view of a body's memory that notes the first page which must be fetched before it can be read.
@@ -165,8 +165,7 @@ impl Guest {
         // Around the page: what is near will be needed soon, and one round trip costs more than fifteen pages.
         let start = (page & !(AROUND_BYTES - 1)).max(range.start);
         let end = ((page & !(AROUND_BYTES - 1)) + AROUND_BYTES).min(range.end);
-        if process.fetching.insert(start, Fetching { end, outdated: false }).is_some() {
-            // Asked for already; whoever waits is woken by that answer.
+        if !process.fetches.begin(start..end) {
             return;
         }
         let pages = u32::try_from((end - start) / PAGE).unwrap_or(1);
@@ -177,7 +176,9 @@ impl Guest {
     pub fn fetched(&mut self, pid: u32, start: u64, data: &[u8]) {
         let Some(process) = self.processes.get_mut(&pid) else { return };
         let Some(end) = start.checked_add(data.len() as u64) else { return };
-        let outdated = process.fetching.remove(&start).is_none_or(|fetching| fetching.outdated);
+        let fetch = process.fetches.finish(start);
+        let outdated = fetch.is_none_or(|fetch| fetch.is_outdated);
+        let awaited_end = fetch.map_or(end, |fetch| fetch.end.max(end));
         let mut pages = data.chunks_exact(PAGE_BYTES).zip((start..).step_by(PAGE_BYTES)).peekable();
         while let Some(&(page, addr)) = pages.peek() {
             let Some(process) = self.processes.get(&pid) else { return };
@@ -186,6 +187,9 @@ impl Guest {
             let mut copied = Ok(());
             let supplied = !outdated
                 && process.written.supply(addr..addr + PAGE, || {
+                    if !lacks_page(&process.memory, addr) {
+                        return false;
+                    }
                     copied = uffd::copy(process.reports.uffd(), addr, page, true);
                     copied.is_ok()
                 });
@@ -199,7 +203,10 @@ impl Guest {
             }
             pages.next();
         }
-        self.retry(pid, start, end);
+        if let Some(process) = self.processes.get(&pid).filter(|_| end < awaited_end) {
+            let _ = uffd::wake(process.reports.uffd(), end, awaited_end - end);
+        }
+        self.retry(pid, start, awaited_end);
     }
 
     /// Calls whose arguments were on one of these pages.
@@ -223,6 +230,14 @@ impl Guest {
             self.again(tid);
         }
     }
+}
+
+/// Whether the kernel would report this page as missing, or has nothing mapped there.
+///
+/// `UFFDIO_COPY` alone does not tell: it also fills untouched anonymous memory that a migration has registered to track writes,
+/// and such memory may have replaced a file mapping. Through `/proc/PID/mem` it reads as zeros, whereas a missing page fails.
+fn lacks_page(memory: &File, page: u64) -> bool {
+    memory.read_exact_at(&mut [0], page).is_err()
 }
 
 /// 16 pages: 2.1 times the time of one for 16 times the data, measured.

@@ -23,6 +23,7 @@ mod direct;
 mod effect;
 mod events;
 mod exchange;
+mod fetches;
 mod homeward;
 mod leave;
 mod limits;
@@ -60,6 +61,7 @@ use migration::travel::tracking::SharedWritten;
 use transport::KeyHash;
 
 use crate::protocol::{FromBody, ToBody};
+use fetches::Fetches;
 use state::{Again, Standing, Trapped};
 use thread::Thread;
 
@@ -154,7 +156,7 @@ impl Guest {
             borrows_memory: false,
             account,
             written: SharedWritten::default(),
-            fetching: BTreeMap::new(),
+            fetches: Fetches::default(),
             forked_uffd: None,
             ending: false,
         };

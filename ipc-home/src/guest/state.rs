@@ -1,7 +1,6 @@
 //! The plain data of bodies: where each thread stands, what each process has.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
@@ -22,6 +21,7 @@ use migration::vdso::Vdso;
 
 use super::answers::is_restart;
 use super::direct::Progress;
+use super::fetches::Fetches;
 use super::stepping::Stepping;
 use crate::protocol::FileClass;
 use crate::syscall::marshal::{Scatter, Split};
@@ -47,7 +47,7 @@ pub struct BodyProcess {
     pub shared: SharedMemory,
     /// Where its calls are read and answered.
     pub listener: Rc<OwnedFd>,
-    /// Ranges whose missing pages home has; some may be unmapped by now.
+    /// Ranges whose missing pages home has. The body unmaps them, and maps anonymous memory over them, without notice.
     pub from_home: Vec<Range<u64>>,
     /// Ranges of memory that others may share; some may be unmapped by now.
     pub sharing: Vec<Range<u64>>,
@@ -57,8 +57,8 @@ pub struct BodyProcess {
     pub(super) account: Account,
     /// What looks at its pages must remember of home's mappings.
     pub written: SharedWritten,
-    /// Pages that home was asked for, by the first one's address.
-    pub(super) fetching: BTreeMap<u64, Fetching>,
+    /// Pages that home was asked for.
+    pub(super) fetches: Fetches,
     /// The child's descriptor, between a fork's two reports.
     pub(super) forked_uffd: Option<OwnedFd>,
     /// Its end is expected, so home is not told of it.
@@ -76,15 +76,6 @@ impl BodyProcess {
     pub fn side(&self, foothold: Foothold) -> Side {
         Side::Guest { own: foothold.range(), special: self.special.clone(), shared: self.shared.clone() }
     }
-}
-
-/// Pages on their way from home.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Fetching {
-    /// One past the last byte.
-    pub(super) end: u64,
-    /// The addresses were mapped anew meanwhile: what comes belongs to the former mapping.
-    pub(super) outdated: bool,
 }
 
 /// Where a body thread stands.

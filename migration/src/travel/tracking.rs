@@ -81,7 +81,7 @@ impl SharedWritten {
 
     /// Supplies a missing page from home by means of `copy`, which says whether the page was missing: then whatever was
     /// written to it before was dropped. No look comes between both, which could take a write after the copy for one
-    /// before it.
+    /// before it. No memory is registered for tracking meanwhile either, so `copy` can check what is mapped and rely on it.
     pub fn supply(&self, page: Range<u64>, copy: impl FnOnce() -> bool) -> bool {
         let mut written = self.lock();
         let supplied = copy();
@@ -235,6 +235,8 @@ impl Tracking {
         }
         apart.push((ADDRESSES_END, ADDRESSES_END));
         apart.sort_unstable();
+        // Registered memory accepts pages from home: see `SharedWritten::supply`.
+        let _no_supply = self.written.lock();
         for (end, next) in apart {
             let first = layout.vmas.partition_point(|vma| vma.start < start);
             let behind = layout.vmas.partition_point(|vma| vma.start < end);

@@ -1,0 +1,64 @@
+//! The requests for file pages that one process has sent home and that are not answered yet.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+/// Pending requests by their first address, which is all that an answer names.
+#[derive(Debug, Default)]
+pub(super) struct Fetches(BTreeMap<u64, Fetch>);
+
+/// One pending request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Fetch {
+    /// The end of the range in which threads may wait for the answer. It can lie beyond the pages that were requested.
+    pub(super) end: u64,
+    /// The range was mapped again after the request, so the answer may hold pages of the previous mapping.
+    pub(super) is_outdated: bool,
+}
+
+impl Fetches {
+    /// Records that a thread waits in this range. Returns false if a pending request already starts at the same address: its
+    /// answer wakes the thread, which faults again if its page is still missing.
+    pub(super) fn begin(&mut self, range: Range<u64>) -> bool {
+        if let Some(pending) = self.0.get_mut(&range.start) {
+            pending.end = pending.end.max(range.end);
+            return false;
+        }
+        self.0.insert(range.start, Fetch { end: range.end, is_outdated: false });
+        true
+    }
+
+    /// Whether a pending request covers part of this range.
+    pub(super) fn overlap(&self, range: &Range<u64>) -> bool {
+        !range.is_empty() && self.0.range(..range.end).any(|(_, fetch)| range.start < fetch.end)
+    }
+
+    /// Marks the requests that overlap a range which is mapped again.
+    pub(super) fn invalidate(&mut self, range: Range<u64>) {
+        for (_, fetch) in self.0.range_mut(..range.end) {
+            fetch.is_outdated |= range.start < fetch.end;
+        }
+    }
+
+    /// Removes the request that an answer belongs to.
+    pub(super) fn finish(&mut self, start: u64) -> Option<Fetch> {
+        self.0.remove(&start)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fault_in_a_new_mapping_does_not_revive_the_request_of_the_old_one() {
+        let mut fetches = Fetches::default();
+        assert!(fetches.begin(0x1_0000..0x1_4000) && fetches.begin(0x2_0000..0x3_0000));
+        assert!(fetches.overlap(&(0x1_3000..0x1_5000)) && !fetches.overlap(&(0x1_4000..0x2_0000)));
+        fetches.invalidate(0x1_0000..0x2_0000);
+        assert!(!fetches.begin(0x1_0000..0x2_0000));
+        assert_eq!(fetches.finish(0x1_0000), Some(Fetch { end: 0x2_0000, is_outdated: true }));
+        assert_eq!(fetches.finish(0x2_0000), Some(Fetch { end: 0x3_0000, is_outdated: false }));
+        assert!(fetches.begin(0x1_0000..0x2_0000));
+    }
+}
