@@ -14,6 +14,7 @@ pub mod cpu;
 mod fuzz;
 pub mod leave;
 mod numbers;
+pub mod pinned;
 pub mod process;
 pub mod procfs;
 pub mod sys;

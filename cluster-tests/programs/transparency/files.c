@@ -30,3 +30,71 @@ CASE(anonymous_memory_over_a_file)
     for (int at = PAGE; at < WINDOW; at += PAGE)
         NEED(window[at] == 0);
 }
+
+static volatile char *map_to_read(int file)
+{
+    char *mapped = mmap(NULL, WINDOW, PROT_READ, MAP_SHARED, file, 0);
+
+    NEED(mapped != MAP_FAILED && *mapped == 'a');
+    return mapped;
+}
+
+/* As LMDB and bbolt do. */
+CASE(write_behind_a_mapping)
+{
+    fill("data", 'a');
+    station();
+    int file = open("data", O_RDWR);
+    volatile char *mapped = map_to_read(file);
+    NEED(pwrite(file, "b", 1, 0) == 1 && *mapped == 'b');
+}
+
+CASE(store_after_mprotect)
+{
+    fill("data", 'a');
+    station();
+    volatile char *mapped = map_to_read(open("data", O_RDWR));
+    NEED(mprotect((char *)mapped, WINDOW, READ_WRITE) == 0);
+    *mapped = 'b';
+    NEED(*content("data") == 'b');
+}
+
+CASE(write_through_an_earlier_descriptor)
+{
+    fill("data", 'a');
+    station();
+    int writer = open("data", O_WRONLY);
+    volatile char *mapped = map_to_read(open("data", O_RDONLY));
+    NEED(write(writer, "b", 1) == 1 && *mapped == 'b');
+}
+
+CASE(write_through_a_later_descriptor)
+{
+    fill("data", 'a');
+    station();
+    volatile char *mapped = map_to_read(open("data", O_RDONLY));
+    NEED(write(open("data", O_WRONLY), "b", 1) == 1 && *mapped == 'b');
+}
+
+CASE(write_by_a_child_behind_a_mapping)
+{
+    int go[2], done[2], writer;
+    pid_t child;
+    char byte;
+
+    fill("data", 'a');
+    station();
+    NEED(pipe(go) == 0 && pipe(done) == 0 && (writer = open("data", O_WRONLY)) >= 0);
+    if ((child = fork()) == 0)
+        _exit(read(go[0], &byte, 1) != 1 || write(writer, "b", 1) != 1 || write(done[1], "", 1) != 1);
+    NEED(close(writer) == 0);
+    volatile char *mapped = map_to_read(open("data", O_RDONLY));
+    NEED(write(go[1], "", 1) == 1 && read(done[0], &byte, 1) == 1 && *mapped == 'b');
+    reap(child);
+}
+
+CASE(shared_mapping_of_a_file_without_writers)
+{
+    fill("data", 'a');
+    EVERYWHERE NEED(map_to_read(open("data", O_RDONLY))[WINDOW - 1] == 'a');
+}

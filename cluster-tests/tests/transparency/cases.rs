@@ -31,6 +31,13 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("long_poll", Moves),
     ("file_handle", Moves),
     ("buffer_that_ends_early", ComesHome("uname")),
+    // files.c
+    ("write_behind_a_mapping", ComesHome("mmap of a shared writable file")),
+    ("store_after_mprotect", ComesHome("mmap of a shared writable file")),
+    ("write_through_an_earlier_descriptor", ComesHome("mmap of a shared writable file")),
+    ("write_through_a_later_descriptor", ComesHome("a mapped file that others write")),
+    ("write_by_a_child_behind_a_mapping", ComesHome("mmap of a shared writable file")),
+    ("shared_mapping_of_a_file_without_writers", Moves),
     // memory.c
     ("file_that_others_write", ComesHome("a mapped file that others write")),
     ("own_memory_as_a_file", ComesHome("/proc/self/mem")),

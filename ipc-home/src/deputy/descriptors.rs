@@ -1,4 +1,4 @@
-//! What the descriptors of a deputy are, as far as it matters to large calls and to direct ways.
+//! What the descriptors of a deputy are, as far as it matters to large calls, mappings and direct ways.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -6,9 +6,10 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use migration::procfs;
 use rustix::fs::{getxattr, major, minor};
 
+use super::rights;
 use crate::protocol::FileClass;
 use crate::syscall::at_home::{Pieces, at_home};
-use crate::syscall::marshal::{PAYLOAD_BYTES, Request};
+use crate::syscall::marshal::{PAYLOAD_BYTES, Placed, Request};
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
 use crate::ways::protocol::Descriptor;
@@ -54,8 +55,45 @@ pub(super) fn opened(pid: u32, nr: u32, result: i64) -> Option<Descriptor> {
     i32::try_from(result).ok().filter(|fd| opens && *fd >= 0).map(|fd| Descriptor { pid, fd })
 }
 
+/// The descriptors whose file content a call can read, change or hand to another process. Its image is at `slot`.
+pub(super) fn used_for_content(nr: u32, placed: &Placed, slot: u64) -> Vec<u64> {
+    if leaves_content_alone(nr, &placed.args) {
+        return Vec::new();
+    }
+    let named = row(nr).into_iter().flat_map(|row| row.args.iter().zip(placed.args));
+    let named = named.filter(|(arg, _)| **arg == Arg::Fd).map(|(_, value)| value);
+    rights::sent(nr, placed, slot).into_iter().map(u64::from).chain(named).collect()
+}
+
+/// Calls on a descriptor that neither show nor change what is in the file.
+fn leaves_content_alone(nr: u32, args: &[u64; 6]) -> bool {
+    match i64::from(nr) {
+        libc::SYS_fcntl => args[1] != libc::F_ADD_SEALS.unsigned_abs().into(),
+        libc::SYS_close
+        | libc::SYS_dup
+        | libc::SYS_dup2
+        | libc::SYS_dup3
+        | libc::SYS_fstat
+        | libc::SYS_newfstatat
+        | libc::SYS_statx
+        | libc::SYS_fstatfs
+        | libc::SYS_lseek
+        | libc::SYS_flock
+        | libc::SYS_fchmod
+        | libc::SYS_fchown
+        | libc::SYS_fsync
+        | libc::SYS_fdatasync
+        | libc::SYS_linkat => true,
+        _ => false,
+    }
+}
+
+pub(super) fn is_open_for_writing(pid: u32, fd: u64) -> bool {
+    flags(pid, fd).is_some_and(|flags| flags & libc::O_ACCMODE != libc::O_RDONLY)
+}
+
 /// How a descriptor was opened.
-pub(super) fn flags(pid: u32, fd: u64) -> Option<i32> {
+fn flags(pid: u32, fd: u64) -> Option<i32> {
     let text = procfs::text(format!("/proc/{pid}/fdinfo/{fd}")).ok()?;
     i32::from_str_radix(procfs::parse_status(&text, "flags")?, 8).ok()
 }

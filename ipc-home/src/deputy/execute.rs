@@ -15,7 +15,7 @@ use migration::travel::image::SignalAction;
 use super::Deputy;
 use super::births::birth_flags;
 use super::descriptors::{file_class, may_cut_a_record, opened};
-use super::mapped::{Mapped, is_shared_writable};
+use super::mapped::{Mapped, Mapper};
 use super::restart::interrupted_before;
 use super::state::{Effect, Shadow, Thread};
 use super::work::{Call, Work};
@@ -63,25 +63,7 @@ impl Deputy {
                 self.answer(thread, tid, seq, -i64::from(libc::EPERM), FileClass::Other, Bytes::new());
                 Ok(thread.park(task))
             }
-            Work::MapFile { seq, args } if self.must_map_itself(thread.pid, &args) => {
-                self.come_home(thread, tid, seq);
-                Ok(thread.park(task))
-            }
-            Work::MapFile { seq, args } if self.is_confined() && is_shared_writable(thread.pid, &args) => {
-                // The file can change, and the guest would not see it; others come home for that. Programs have an answer to a
-                // file that cannot be mapped, as some file systems have none that can.
-                self.answer(thread, tid, seq, -i64::from(libc::ENODEV), FileClass::Other, Bytes::new());
-                Ok(thread.park(task))
-            }
-            Work::MapFile { seq, args } => {
-                let range = args[0]..args[0].saturating_add(args[1]);
-                let home = self.processes.get(&thread.pid);
-                let is_in_the_way = home.is_some_and(|home| home.freeing.concerns(&range));
-                let task = if is_in_the_way { self.free_all(thread.pid, task)? } else { task };
-                let shares_file = args[3] & libc::MAP_SHARED as u64 != 0;
-                let call = Call { shares_file, ..Call::plain(seq, number(libc::SYS_mmap), args[4]) };
-                self.run(thread, task, libc::SYS_mmap, args, call)
-            }
+            Work::MapFile { seq, args } => self.map_file(thread, task, seq, args),
             Work::Birth { seq, flags, .. } if self.is_out_of_slots(thread.pid, flags) => {
                 tracing::warn!(pid = thread.pid, "a thread was refused: too many are in the process");
                 self.answer(thread, tid, seq, -i64::from(libc::EAGAIN), FileClass::Other, Bytes::new());
@@ -96,6 +78,32 @@ impl Deputy {
             Work::ProcessExit(status) => self.exit(task, libc::SYS_exit_group, status),
             Work::ProcessKilled(signal) => self.die_by(tid, thread, task, signal),
         }
+    }
+
+    fn map_file(
+        &mut self,
+        thread: &mut Thread,
+        task: Stopped,
+        seq: u64,
+        args: [u64; 6],
+    ) -> Result<Shadow, TraceError> {
+        let tid = task.tid();
+        match self.mapper(thread.pid, &args) {
+            Mapper::Program => self.come_home(thread, tid, seq),
+            Mapper::Refused => {
+                self.answer(thread, tid, seq, -i64::from(libc::ENODEV), FileClass::Other, Bytes::new());
+            }
+            Mapper::Deputy => {
+                let range = args[0]..args[0].saturating_add(args[1]);
+                let home = self.processes.get(&thread.pid);
+                let is_in_the_way = home.is_some_and(|home| home.freeing.concerns(&range));
+                let task = if is_in_the_way { self.free_all(thread.pid, task)? } else { task };
+                let shares_file = args[3] & libc::MAP_SHARED as u64 != 0;
+                let call = Call { shares_file, ..Call::plain(seq, number(libc::SYS_mmap), args[4]) };
+                return self.run(thread, task, libc::SYS_mmap, args, call);
+            }
+        }
+        Ok(thread.park(task))
     }
 
     fn call(
@@ -123,7 +131,7 @@ impl Deputy {
             self.answer(thread, task.tid(), seq, -i64::from(errno), FileClass::Other, Bytes::new());
             return Ok(thread.park(task));
         }
-        if self.shared.concerns(thread.pid, nr, &placed, base) {
+        if self.conflicts_with_mappings(thread.pid, nr, &placed, base) {
             self.come_home(thread, task.tid(), seq);
             return Ok(thread.park(task));
         }

@@ -9,6 +9,7 @@ use migration::travel::shared;
 
 use super::{Deputy, descriptors};
 use crate::protocol::SharedPart;
+use crate::syscall::marshal::Placed;
 
 /// What a process away from home has mapped there.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,18 +22,54 @@ pub(super) enum Mapped {
     AtHome,
 }
 
+/// How an `mmap` of a body is served.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mapper {
+    /// The deputy maps it, and the body gets copies of the pages.
+    Deputy,
+    /// The family comes home, where the program makes the call.
+    Program,
+    /// The call fails with ENODEV, as on a file system without `mmap`; programs have a fallback for that.
+    Refused,
+}
+
 impl Deputy {
-    /// Whether a file cannot be mapped for a body, but by the program itself: one that it can write through its memory, or memory that
-    /// others share and that it wants a copy of.
-    pub(super) fn must_map_itself(&self, pid: u32, [_, _, protection, flags, fd, _]: &[u64; 6]) -> bool {
-        let is = |flag: i32| flags & u64::from(flag.unsigned_abs()) != 0;
-        if self.is_confined() || is(libc::MAP_ANONYMOUS) {
-            return false;
+    /// Decides who maps a file. This leases the file before the body can see a page of it.
+    pub(super) fn mapper(&mut self, pid: u32, &[_, length, _, flags, fd, _]: &[u64; 6]) -> Mapper {
+        if flags & ANONYMOUS != 0 {
+            return Mapper::Deputy;
         }
-        match is(libc::MAP_SHARED) {
-            true => protection & libc::PROT_WRITE.unsigned_abs() as u64 != 0 && !is_memory(pid, *fd),
-            false => self.shared.has_files() && self.shared.is_open_as(pid, *fd),
+        // The kernel takes the descriptor as an int.
+        let fd = fd & u64::from(u32::MAX);
+        if flags & SHARED == 0 {
+            // The current content of the family's shared memory is at the guest.
+            let is_stale = !self.is_confined() && self.shared.has_files() && self.shared.is_open_as(pid, fd);
+            return if is_stale { Mapper::Program } else { Mapper::Deputy };
         }
+        if self.terms.supplements && is_memory(pid, fd) || self.leases.keep_descriptor(pid, fd) {
+            return Mapper::Deputy;
+        }
+        // The protection does not matter: `write` and `mprotect` can change a file behind a read-only mapping.
+        if self.terms.supplements && !self.is_confined() {
+            Mapper::Program
+        } else if length > PAGE {
+            Mapper::Refused
+        } else {
+            // A single page is a flag, such as dconf's, whose users abort if it cannot be mapped.
+            Mapper::Deputy
+        }
+    }
+
+    /// Whether a call would miss what the guest has in shared memory, or change a file of which the guest has copies.
+    pub(super) fn conflicts_with_mappings(&self, pid: u32, nr: u32, placed: &Placed, slot: u64) -> bool {
+        let checks_memory = self.shared.has_files();
+        let checks_files = self.leases.is_incomplete() && self.can_come_home(pid);
+        let conflicts = |fd| {
+            checks_memory && self.shared.is_open_as(pid, fd)
+                || checks_files && self.leases.is_written_through(pid, fd)
+        };
+        (checks_memory || checks_files)
+            && descriptors::used_for_content(nr, placed, slot).into_iter().any(conflicts)
     }
 
     /// What a deputy has mapped at this address for its body.
@@ -48,15 +85,6 @@ impl Deputy {
             Mapped::AtHome
         })
     }
-}
-
-/// Whether a mapping is shared and of a file that is open for writing: what [`migration::travel::layout`] calls a tie.
-/// A single page is no database but a flag, as that of dconf, whose users end where it cannot be mapped.
-pub(super) fn is_shared_writable(pid: u32, [_, length, _, flags, fd, _]: &[u64; 6]) -> bool {
-    let is_shared = flags & SHARED != 0 && flags & ANONYMOUS == 0 && !is_memory(pid, *fd);
-    is_shared
-        && *length > PAGE
-        && descriptors::flags(pid, *fd).is_some_and(|flags| flags & libc::O_ACCMODE != 0)
 }
 
 /// Whether a descriptor is of memory that the family can share where it is.

@@ -26,6 +26,7 @@ pub mod files;
 mod freeing;
 mod guard;
 mod halt;
+mod leases;
 mod mapped;
 mod proc_files;
 mod release;
@@ -39,6 +40,7 @@ mod turn;
 mod work;
 
 pub use doze::DOZE_AFTER;
+pub use leases::Leases;
 pub use shared::SharedMemory;
 pub use state::{Effect, Home, Shadow};
 
@@ -85,14 +87,16 @@ pub struct Deputy {
     /// Signals that came since then.
     held: HashMap<u32, Vec<Vec<u8>>>,
     shared: SharedMemory,
+    leases: Leases,
 }
 
 impl Deputy {
-    /// A family without processes, which will share this memory.
+    /// A family without processes, which will share this memory and read these files.
     #[must_use]
-    pub fn new(foothold: Foothold, waiter: Rc<Waiter>, shared: SharedMemory) -> Deputy {
+    pub fn new(foothold: Foothold, waiter: Rc<Waiter>, shared: SharedMemory, leases: Leases) -> Deputy {
         Deputy {
             shared,
+            leases,
             foothold,
             waiter,
             processes: BTreeMap::new(),
@@ -168,7 +172,12 @@ impl Deputy {
         &mut self.shared
     }
 
-    /// Whether there is such memory.
+    /// The leases on the files that its processes have mapped.
+    pub fn leases(&mut self) -> &mut Leases {
+        &mut self.leases
+    }
+
+    /// Whether its processes share memory.
     #[must_use]
     pub fn shares_memory(&self) -> bool {
         self.shared.is_there()

@@ -23,11 +23,7 @@ use migration::travel::shared;
 
 use super::guard::Guard;
 use super::mapped::{Mapped, content};
-use super::rights;
 use crate::protocol::SharedPart;
-use crate::syscall::marshal::Placed;
-use crate::syscall::row;
-use crate::syscall::vocabulary::Arg;
 
 /// All of it, by its number.
 #[derive(Debug, Default)]
@@ -138,17 +134,7 @@ impl SharedMemory {
         }
     }
 
-    /// Whether a call of this process has to do with the content of shared memory, as a file.
-    pub(super) fn concerns(&self, pid: u32, nr: u32, placed: &Placed, slot: u64) -> bool {
-        if !self.has_files() || leaves_content_alone(nr, &placed.args) {
-            return false;
-        }
-        let handed = rights::sent(nr, placed, slot);
-        let named = row(nr).into_iter().flat_map(|row| row.args.iter().zip(placed.args));
-        let named = named.filter(|(arg, _)| **arg == Arg::Fd).map(|(_, value)| value);
-        handed.into_iter().map(u64::from).chain(named).any(|fd| self.is_open_as(pid, fd))
-    }
-
+    /// Whether this descriptor refers to some of it.
     pub(super) fn is_open_as(&self, pid: u32, fd: u64) -> bool {
         let file = fs::metadata(format!("/proc/{pid}/fd/{fd}")).ok();
         file.and_then(|file| shared::of_file(&file)).is_some_and(|number| self.memories.contains_key(&number))
@@ -234,29 +220,6 @@ impl SharedMemory {
         ours.iter().for_each(|opening| guard.allow(opening));
         self.waiting.extend(others);
         !self.waiting.is_empty()
-    }
-}
-
-/// Calls on a descriptor that neither show nor change what is in the file.
-fn leaves_content_alone(nr: u32, args: &[u64; 6]) -> bool {
-    match i64::from(nr) {
-        libc::SYS_fcntl => args[1] != libc::F_ADD_SEALS.unsigned_abs().into(),
-        libc::SYS_close
-        | libc::SYS_dup
-        | libc::SYS_dup2
-        | libc::SYS_dup3
-        | libc::SYS_fstat
-        | libc::SYS_newfstatat
-        | libc::SYS_statx
-        | libc::SYS_fstatfs
-        | libc::SYS_lseek
-        | libc::SYS_flock
-        | libc::SYS_fchmod
-        | libc::SYS_fchown
-        | libc::SYS_fsync
-        | libc::SYS_fdatasync
-        | libc::SYS_linkat => true,
-        _ => false,
     }
 }
 

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ipc_home::deputy::Deputy;
+use ipc_home::deputy::{Deputy, Leases};
 use migration::cpu::{Level, linker};
 use migration::leave::capture::{Access, capture};
 use migration::leave::deputize::deputize;
@@ -23,7 +23,6 @@ use tokio::time::timeout;
 use super::HomeWarden;
 use super::leavers::{Leaver, Leaving, go_on};
 use super::peer::COPY_LIMIT;
-use super::readers::Leases;
 use crate::bulk::{Rest, Source};
 use crate::common::describe;
 
@@ -195,7 +194,8 @@ impl HomeWarden {
 
     fn deputize(&mut self, leavers: Vec<Leaver>) -> Result<(), String> {
         let foothold = self.foothold.ok_or("no address range of homing's own")?;
-        let mut deputy = Deputy::new(foothold, Rc::clone(&self.waiter), std::mem::take(&mut self.shared));
+        let (shared, leases) = (std::mem::take(&mut self.shared), std::mem::take(&mut self.leases));
+        let mut deputy = Deputy::new(foothold, Rc::clone(&self.waiter), shared, leases);
         for Leaver { frozen, image, area, .. } in leavers {
             let all = frozen.zip(image).zip(area);
             let ((frozen, image), area) = all.ok_or("the program was not taken")?;

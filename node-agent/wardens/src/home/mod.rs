@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipc_home::confinement::Bounds;
-use ipc_home::deputy::{Deputy, SharedMemory};
+use ipc_home::deputy::{Deputy, Leases, SharedMemory};
 use ipc_home::residence::Residence;
 use machine::alert::Alert;
 use machine::config::home_warden_file;
@@ -58,7 +58,6 @@ use self::lines::Lines;
 use self::openings::Openings;
 use self::pace::Over;
 use self::program::Programs;
-use self::readers::Leases;
 use self::refused::Refused;
 use self::relocate::Move;
 use self::summons::Summons;
@@ -106,6 +105,7 @@ struct HomeWarden {
     staging: HashMap<u32, Staging>,
     refused: Refused,
     summons: Summons,
+    /// On the files that it has mapped, until it has deputies.
     leases: Leases,
     /// Who leaves home together with it.
     sharers: Sharers,

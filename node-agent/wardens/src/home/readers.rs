@@ -1,51 +1,17 @@
 //! Files that a program reads through its memory while others may write them. Away from home its pages are copies, so nobody
 //! writes such a file until the program is back: whoever opens it for that waits for as long as the return takes.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
 
+use ipc_home::deputy::{Deputy, Leases};
 use migration::procfs::{self, MapLine};
-use migration::sys::lease;
-use migration::travel::layout::is_published_only;
-use migration::travel::shared;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::HomeWarden;
 use super::events::Event;
 use crate::common::describe;
-
-/// Files that are kept as they are, by device and inode.
-#[derive(Debug, Default)]
-pub(super) struct Leases(HashMap<(String, u64), File>);
-
-impl Leases {
-    /// Keeps each file that a process has mapped to see what others write.
-    ///
-    /// # Errors
-    /// The name of one that is open for writing already.
-    pub(super) fn keep(&mut self, pid: u32) -> io::Result<Result<(), String>> {
-        let is_file = |map: &MapLine| map.inode != 0 && shared::at_home(map).is_none();
-        let is_read = |map: &MapLine| map.shared && is_file(map) && !is_published_only(&map.name);
-        for map in procfs::maps(pid)?.into_iter().filter(is_read) {
-            let MapLine { start, end, device, inode, name, .. } = map;
-            let file = (device, inode);
-            if self.0.contains_key(&file) {
-                continue;
-            }
-            // What is gone by now was unmapped.
-            let Ok(mapped) = File::open(format!("/proc/{pid}/map_files/{start:x}-{end:x}")) else { continue };
-            match lease::take(mapped.as_fd()) {
-                Ok(()) => drop(self.0.insert(file, mapped)),
-                Err(errno) if errno.0 == libc::EAGAIN => return Ok(Err(name)),
-                // Some file systems have no leases, and tell nobody of writers.
-                Err(errno) => tracing::debug!(name, %errno, "a mapped file cannot be kept as it is"),
-            }
-        }
-        Ok(Ok(()))
-    }
-}
 
 /// Why a process cannot leave for a file that it reads through its memory.
 ///
@@ -72,6 +38,11 @@ fn unreadable(pid: u32) -> io::Result<Option<String>> {
 }
 
 impl HomeWarden {
+    /// The leases of the family, which its deputies take over when it leaves.
+    fn leases(&mut self) -> &mut Leases {
+        self.deputy.as_mut().map_or(&mut self.leases, Deputy::leases)
+    }
+
     /// Hears from now on of whoever wants to write a file that is kept.
     pub(super) fn hear_of_writers(&self) -> Result<(), String> {
         let mut writers = signal(SignalKind::io()).map_err(describe)?;
@@ -86,9 +57,9 @@ impl HomeWarden {
 
     /// Keeps what the program reads through its memory, which is about to be copied.
     pub(super) fn keep_files(&mut self) -> Result<(), String> {
-        for pid in &self.sharers.pids {
+        for pid in self.sharers.pids.clone() {
             // Of one that has ended nothing moves.
-            let kept = self.leases.keep(*pid).unwrap_or(Ok(()));
+            let kept = self.leases().keep(pid).unwrap_or(Ok(()));
             kept.map_err(|name| format!("cannot move: {name}: a mapped file that is open for writing"))?;
         }
         Ok(())
@@ -100,7 +71,7 @@ impl HomeWarden {
         if self.under_way.is_none() && self.shared().has_grown() {
             self.sweep_shared();
         }
-        if let Ok(Err(_)) = self.leases.keep(pid) {
+        if let Ok(Err(_)) = self.leases().keep(pid) {
             self.is_written_to();
         }
     }
@@ -116,8 +87,9 @@ impl HomeWarden {
     pub(super) fn is_written_to(&mut self) {
         let is_at_home = !self.is_away() && self.under_way.is_none();
         if is_at_home || !self.takes_back() {
-            self.leases = Leases::default();
+            *self.leases() = Leases::default();
         } else {
+            self.leases().note_break();
             self.summon("a mapped file that others write".into());
         }
     }

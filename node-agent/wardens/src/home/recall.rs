@@ -18,7 +18,6 @@ use migration::travel::image::ProcessImage;
 use super::HomeWarden;
 use super::openings::Openings;
 use super::peer::STEP_LIMIT;
-use super::readers::Leases;
 use super::state::how_it_ended;
 use crate::bulk::{DIALLED_BY_HOME, Order, Target};
 use crate::common::{NOT_AS_SENT, describe, reached_by, while_it_moves};
@@ -91,7 +90,6 @@ impl HomeWarden {
     pub(super) fn be_home(&mut self) {
         self.deputy = None;
         self.foothold = None;
-        self.leases = Leases::default();
         self.openings = Openings::default();
         if let Some(bulk) = &self.bulk {
             // To the next warden this one must not look like a stranger who has the shared memory open.

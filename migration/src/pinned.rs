@@ -1,0 +1,92 @@
+//! Files of other processes, reached through the links in `/proc/PID/fd` and `/proc/PID/map_files`.
+//!
+//! A running process can change where such a link leads at any time, and it may lead to a FIFO or a device, which root must not
+//! open by accident. So the inode is pinned first, then inspected, and only then opened.
+
+use std::fs::{File, Metadata};
+use std::io;
+use std::ops::Range;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+
+use rustix::fs::fstatfs;
+
+/// An `O_PATH` descriptor.
+#[derive(Debug)]
+pub struct Pinned(File);
+
+impl Pinned {
+    /// The file behind a descriptor of a process.
+    ///
+    /// # Errors
+    /// The kernel's; `NotFound` if the descriptor is closed.
+    pub fn descriptor(pid: u32, fd: u64) -> io::Result<Pinned> {
+        Pinned::at(&format!("/proc/{pid}/fd/{fd}"))
+    }
+
+    /// The file behind the mapping with exactly this range.
+    ///
+    /// # Errors
+    /// The kernel's; `NotFound` if there is no such mapping.
+    pub fn mapping(pid: u32, Range { start, end }: Range<u64>) -> io::Result<Pinned> {
+        Pinned::at(&format!("/proc/{pid}/map_files/{start:x}-{end:x}"))
+    }
+
+    fn at(link: &str) -> io::Result<Pinned> {
+        File::options().read(true).custom_flags(libc::O_PATH).open(link).map(Pinned)
+    }
+
+    /// As fstat(2).
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn metadata(&self) -> io::Result<Metadata> {
+        self.0.metadata()
+    }
+
+    /// Whether it is a regular file of tmpfs, which also holds anonymous shared memory, memfds and System V segments.
+    #[must_use]
+    pub fn is_in_memory(&self) -> bool {
+        fstatfs(&self.0).is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC)
+            && self.metadata().is_ok_and(|file| file.is_file())
+    }
+
+    /// Its name as `/proc/PID/maps` shows it.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn name(&self) -> io::Result<String> {
+        Ok(self.link().read_link()?.to_string_lossy().into_owned())
+    }
+
+    /// Opens it for reading, and for writing if asked, with the rights of this process.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn open(&self, writes: bool) -> io::Result<File> {
+        File::options().read(true).write(writes).open(self.link())
+    }
+
+    fn link(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pin(file: &File) -> Pinned {
+        Pinned::descriptor(std::process::id(), file.as_raw_fd().unsigned_abs().into()).unwrap()
+    }
+
+    #[test]
+    fn only_regular_files_of_tmpfs_are_in_memory() {
+        assert!(pin(&tempfile::tempfile_in("/dev/shm").unwrap()).is_in_memory());
+        // The first has a device of major 0, like tmpfs; the file system of the second has tmpfs's magic number.
+        for other in ["/proc/self/stat", "/dev/null"] {
+            assert!(!pin(&File::open(other).unwrap()).is_in_memory(), "{other}");
+        }
+    }
+}
