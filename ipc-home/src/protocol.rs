@@ -200,6 +200,8 @@ pub struct SharedPart {
     pub memory: u64,
     /// Where in it the mapping begins.
     pub offset: u64,
+    /// The mapping is writable, or `mprotect` can make it so. False only for guests that name the capability.
+    pub writes: bool,
     /// Its size.
     pub bytes: u64,
     /// Pages that were written before it was shared, by their offset.
@@ -210,7 +212,8 @@ impl SharedPart {
     /// As bytes.
     #[must_use]
     pub fn tell(&self) -> Vec<u8> {
-        let mut tail = [self.memory, self.offset, self.bytes].map(u64::to_le_bytes).concat();
+        let offset = if self.writes { self.offset } else { self.offset | READ_ONLY };
+        let mut tail = [self.memory, offset, self.bytes].map(u64::to_le_bytes).concat();
         for (at, page) in &self.content {
             tail.extend(at.to_le_bytes());
             tail.extend(page);
@@ -223,15 +226,19 @@ impl SharedPart {
     pub fn told(tail: &[u8]) -> Option<SharedPart> {
         let word = |at: usize| Some(u64::from_le_bytes(*tail.get(at..)?.first_chunk()?));
         let (memory, offset, bytes) = (word(0)?, word(8)?, word(16)?);
+        let (offset, writes) = (offset & !READ_ONLY, offset & READ_ONLY == 0);
         let pages = tail[24..].chunks(8 + PAGE_BYTES).map(|page| {
             let (at, content) = page.split_first_chunk()?;
             (content.len() == PAGE_BYTES).then(|| (u64::from_le_bytes(*at), content.to_vec()))
         });
         let content: BTreeMap<u64, Vec<u8>> = pages.collect::<Option<_>>()?;
         let is_inside = content.keys().all(|at| at.is_multiple_of(PAGE) && *at < bytes);
-        is_inside.then_some(SharedPart { memory, offset, bytes, content })
+        is_inside.then_some(SharedPart { memory, offset, writes, bytes, content })
     }
 }
+
+/// Set in the offset of a [`SharedPart`] on the wire, which is a multiple of the page size.
+const READ_ONLY: u64 = 1;
 
 #[cfg(test)]
 mod tests {
@@ -239,8 +246,11 @@ mod tests {
 
     #[test]
     fn a_part_is_told_from_no_part() {
-        let mut part = SharedPart { memory: 7, offset: 4096, bytes: 1 << 40, content: BTreeMap::new() };
+        let mut part =
+            SharedPart { memory: 7, offset: 4096, writes: true, bytes: 1 << 40, content: BTreeMap::new() };
         assert_eq!(SharedPart::told(&part.tell()), Some(part.clone()));
+        assert_eq!(part.tell()[8..16], 4096_u64.to_le_bytes(), "as earlier versions read it");
+        part.writes = false;
         part.content.insert(8192, vec![3; PAGE_BYTES]);
         assert_eq!(SharedPart::told(&part.tell()), Some(part.clone()));
         assert_eq!((SharedPart::told(&[]), SharedPart::told(&part.tell()[1..])), (None, None));

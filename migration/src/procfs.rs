@@ -90,6 +90,28 @@ pub(crate) fn parse_vm_flags(text: &str) -> HashMap<u64, Vec<String>> {
     found
 }
 
+/// Whether the kernel lets a process write to the file of this mapping through it, now or after `mprotect`.
+///
+/// The answer holds for the inode that `map` names even if the process has changed its mappings since, because permission and
+/// inode are taken from one entry.
+///
+/// # Errors
+/// When `/proc/PID/smaps` cannot be read.
+pub fn may_write_through(pid: u32, map: &MapLine) -> io::Result<bool> {
+    if !map.shared || map.protection & libc::PROT_WRITE.unsigned_abs() != 0 {
+        return Ok(map.shared);
+    }
+    Ok(is_listed_as_writable(&text(format!("/proc/{pid}/smaps"))?, map))
+}
+
+fn is_listed_as_writable(smaps: &str, map: &MapLine) -> bool {
+    let is_it = |line: MapLine| (line.start, &line.device, line.inode) == (map.start, &map.device, map.inode);
+    let mut entry = smaps.lines().skip_while(|line| !map_line(line).is_some_and(is_it));
+    let flags = entry.find_map(|line| line.strip_prefix("VmFlags:")).unwrap_or_default();
+    // `sh` needs a descriptor that was open for writing; a seal takes `mw` away.
+    ["sh", "mw"].iter().all(|wanted| flags.split_whitespace().any(|flag| flag == *wanted))
+}
+
 /// The numbers behind the command name in `/proc/PID/stat`: index 0 is the state's successor, so field N of proc(5)
 /// is at `N - 4`.
 ///
@@ -202,9 +224,14 @@ pub fn map_line(line: &str) -> Option<MapLine> {
         shared: letters.get(3) == Some(&b's'),
         offset: u64::from_str_radix(offset, 16).ok()?,
         device: device.to_owned(),
-        inode: inode.parse::<u64>().ok()? | if is_segment(name) { SEGMENT } else { 0 },
+        inode: listed_inode(inode.parse().ok()?, name),
         name: name.to_owned(),
     })
+}
+
+/// The value of [`MapLine::inode`] for the file with this inode number and name.
+pub(crate) fn listed_inode(inode: u64, name: &str) -> u64 {
+    if is_segment(name) { inode | SEGMENT } else { inode }
 }
 
 fn is_segment(name: &str) -> bool {
@@ -224,6 +251,19 @@ fn bad() -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn write_permission_is_taken_from_the_entry_of_the_same_inode() {
+        let line = |start: u64, inode: u64| format!("{start:x}-9000 r--s 00000000 00:1a {inode} /dev/shm/x");
+        let entries = [(0x1000, "rd mr me ms"), (0x2000, "rd sh mr mw me ms"), (0x3000, "rd sh mr me ms")];
+        let smaps = entries
+            .map(|(start, flags)| format!("{}\nSize: 4 kB\nVmFlags: {flags}\n", line(start, 7)))
+            .concat();
+        let is_writable =
+            |start, inode| is_listed_as_writable(&smaps, &map_line(&line(start, inode)).unwrap());
+        assert_eq!([0x1000, 0x2000, 0x3000].map(|start| is_writable(start, 7)), [false, true, false]);
+        assert!(!is_writable(0x2000, 8), "another file has replaced the mapping");
+    }
 
     #[test]
     fn a_line_of_maps_is_taken_apart() {

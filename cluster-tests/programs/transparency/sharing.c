@@ -23,6 +23,23 @@ CASE(memory_that_nobody_has_mapped)
     }
 }
 
+/* Home holds the memory read-only at first, and must still take back what the second mapping writes. */
+CASE(memory_that_is_read_before_it_is_written)
+{
+    int file = memfd_create("case", 0);
+    char path[32], *reader, *writer = NULL;
+
+    snprintf(path, sizeof path, "/proc/self/fd/%d", file);
+    NEED(ftruncate(file, MIB) == 0 && write(file, "a", 1) == 1);
+    NEED((reader = mmap(NULL, MIB, PROT_READ, MAP_SHARED, open(path, O_RDONLY), 0)) != MAP_FAILED);
+    EVERYWHERE {
+        if (writer == NULL)
+            NEED((writer = mmap(NULL, MIB, PROT_READ, MAP_SHARED, file, 0)) != MAP_FAILED);
+        NEED(mprotect(reader, MIB, READ_WRITE) == -1 && mprotect(writer, MIB, READ_WRITE) == 0);
+        NEED((*writer)++ == 'a' + stop && *reader == 'b' + stop);
+    }
+}
+
 static void *count_in(void *file)
 {
     _Atomic char *mapped = (void *)map_shared(*(int *)file);

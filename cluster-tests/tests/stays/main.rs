@@ -8,6 +8,7 @@ mod crowd;
 mod homeward;
 mod hostile;
 mod plain;
+mod read_only;
 mod refused;
 mod secrets;
 mod shared;
@@ -39,6 +40,13 @@ fn main() -> ExitCode {
         .on_each_ground("who_shares_memory_moves_together", shared::together)
         .on(Ground::Namespaces, "memory_is_shared_where_it_is_made", shared::made_away)
         .on(Ground::Namespaces, "who_opens_shared_memory_at_home_gets_what_is_in_it", shared::wanted_at_home)
+        .on(Ground::Namespaces, "read_only_memory_cannot_be_made_writable", read_only::mprotect)
+        .on(Ground::Namespaces, "read_only_memory_is_not_taken_from_a_guest", read_only::changed_by_the_guest)
+        .on(
+            Ground::Namespaces,
+            "read_only_file_is_not_memory_by_its_name",
+            read_only::file_with_the_name_of_memory,
+        )
         .on(Ground::Namespaces, "a_confined_program_uses_its_files_and_nothing_else", confined::files)
         .on(Ground::Namespaces, "a_confined_program_uses_what_is_open_and_nothing_else", confined::compute)
         .on(Ground::Namespaces, "fault_f41_a_baseline_opens_older_processors", baseline::older_processor)

@@ -39,7 +39,7 @@ impl Leases {
     /// # Errors
     /// The outer one when the process is gone. The inner one names a file that is open for writing.
     pub fn keep(&mut self, pid: u32) -> io::Result<Result<(), String>> {
-        let is_file = |map: &MapLine| map.inode != 0 && shared::at_home(map).is_none();
+        let is_file = |map: &MapLine| map.inode != 0 && shared::at_home(pid, map).is_none();
         let is_read = |map: &MapLine| map.shared && is_file(map) && !is_published_only(&map.name);
         let mut mapped = procfs::maps(pid)?.into_iter().filter(is_read);
         let written = mapped.find(|map| !self.take(Pinned::mapping(pid, map.start..map.end)));

@@ -1,7 +1,7 @@
 //! What a file or memory is that a deputy maps for its body: whose pages they are from then on.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 
 use migration::travel::pages::{PAGE, PAGE_BYTES};
@@ -46,7 +46,7 @@ impl Deputy {
             let is_stale = !self.is_confined() && self.shared.has_files() && self.shared.is_open_as(pid, fd);
             return if is_stale { Mapper::Program } else { Mapper::Deputy };
         }
-        if self.terms.supplements && is_memory(pid, fd) || self.leases.keep_descriptor(pid, fd) {
+        if self.terms.supplements && shared::is_descriptor(pid, fd) || self.leases.keep_descriptor(pid, fd) {
             return Mapper::Deputy;
         }
         // The protection does not matter: `write` and `mprotect` can change a file behind a read-only mapping.
@@ -79,18 +79,12 @@ impl Deputy {
             return Mapped::File;
         }
         let family: Vec<u32> = self.pids().collect();
-        let mapped = self.shared.mapped(&family, pid, address.cast_unsigned(), self.terms.fills_once);
+        let mapped = self.shared.mapped(&family, pid, address.cast_unsigned(), self.terms);
         mapped.unwrap_or_else(|error| {
             tracing::warn!(pid, %error, "shared memory cannot be had away from home");
             Mapped::AtHome
         })
     }
-}
-
-/// Whether a descriptor is of memory that the family can share where it is.
-fn is_memory(pid: u32, fd: u64) -> bool {
-    let name = fs::read_link(format!("/proc/{pid}/fd/{fd}"));
-    name.is_ok_and(|name| shared::is_name(&name.to_string_lossy()))
 }
 
 /// The pages that are not empty, if they are few.

@@ -3,6 +3,9 @@
 //!
 //! Some of it is a file, too. Calls of the family on such a file bring it home, and whoever else opens one by its name waits until
 //! it is there.
+//!
+//! The warden is root and does not trust the guest. It opens memory for writing only if the kernel lets a process of the family
+//! write it through a mapping; otherwise it keeps the content at home and discards the copy that comes back.
 
 mod lifetime;
 
@@ -17,12 +20,13 @@ use std::thread::{self, JoinHandle};
 use migration::leave::sharers;
 use migration::procfs::{self, MapLine};
 use migration::sys::openings::Opening;
-use migration::travel::image::{Backing, Layout};
+use migration::travel::image::{Backing, Layout, Vma};
 use migration::travel::pages::PAGE;
 use migration::travel::shared;
 
 use super::guard::Guard;
 use super::mapped::{Mapped, content};
+use crate::guest::Terms;
 use crate::protocol::SharedPart;
 
 /// All of it, by its number.
@@ -42,6 +46,8 @@ pub struct SharedMemory {
 #[derive(Debug)]
 struct Memory {
     file: File,
+    /// The family may write it. Only then is `file` open for writing.
+    is_writable: bool,
     /// Its size need not be whole pages.
     bytes: u64,
     /// It can be open as a file, too.
@@ -68,19 +74,36 @@ impl SharedMemory {
     /// # Errors
     /// The kernel's.
     pub fn keep(&mut self, pid: u32, layout: &Layout) -> io::Result<()> {
-        for vma in &layout.vmas {
-            if let Backing::Shared { memory, .. } = vma.backing {
-                self.hold(memory, (pid, vma.start..vma.end))?;
+        let is_shared = |vma: &&Vma| matches!(vma.backing, Backing::Shared { .. });
+        let mut vmas = layout.vmas.iter().filter(is_shared).peekable();
+        let maps = if vmas.peek().is_some() { procfs::maps(pid)? } else { Vec::new() };
+        for vma in vmas {
+            let Backing::Shared { memory, writes, .. } = vma.backing else { continue };
+            if self.holds(memory, writes) {
+                continue;
             }
+            let map = maps.binary_search_by_key(&vma.start, |map| map.start).ok().map(|at| &maps[at]);
+            let map = map.filter(|map| shared::at_home(pid, map) == Some(memory));
+            let map = map.ok_or_else(|| io::Error::other("its shared memory has just changed; try again"))?;
+            self.hold(memory, pid, map, writes && procfs::may_write_through(pid, map)?)?;
         }
         Ok(())
     }
 
-    fn hold(&mut self, number: u64, (pid, place): (u32, Range<u64>)) -> io::Result<()> {
-        if self.memories.contains_key(&number) {
+    fn holds(&self, number: u64, to_write: bool) -> bool {
+        self.memories.get(&number).is_some_and(|memory| memory.is_writable || !to_write)
+    }
+
+    /// Opens the memory of a mapping, or reopens it for writing. `is_writable` must be the kernel's answer for this mapping.
+    fn hold(&mut self, number: u64, pid: u32, map: &MapLine, is_writable: bool) -> io::Result<()> {
+        if self.holds(number, is_writable) {
             return Ok(());
         }
-        let file = shared::open(pid, &place, true)?;
+        let file = shared::open(pid, map.start..map.end, number, is_writable)?;
+        if let Some(memory) = self.memories.get_mut(&number) {
+            (memory.file, memory.is_writable) = (file, is_writable);
+            return Ok(());
+        }
         let seen = file.metadata()?;
         if seen.nlink() > 0 {
             self.watch(&file).map_err(|error| {
@@ -89,32 +112,37 @@ impl SharedMemory {
                 ))
             })?;
         }
-        let is_file = procfs::maps(pid)?.iter().any(|map| map.start == place.start && shared::has_file(map));
+        let (bytes, is_file) = (seen.len(), shared::has_file(map));
         self.memories
-            .insert(number, Memory { file, bytes: seen.len(), is_file, first_content: BTreeMap::new() });
+            .insert(number, Memory { file, is_writable, bytes, is_file, first_content: BTreeMap::new() });
         Ok(())
     }
 
-    /// What a deputy has mapped at this address for its body. Only a guest that fills memory once takes `repeats` of its content.
+    /// What a deputy has mapped at this address for its body. Only a guest that fills memory once is sent its content again.
     pub(super) fn mapped(
         &mut self,
         family: &[u32],
         pid: u32,
         address: u64,
-        repeats: bool,
+        terms: Terms,
     ) -> io::Result<Mapped> {
         let maps = procfs::maps(pid)?;
         let Some(map) = maps.into_iter().find(|map| map.start == address) else { return Ok(Mapped::File) };
-        let Some(memory) = shared::at_home(&map) else { return Ok(Mapped::File) };
-        let MapLine { start, end, offset, .. } = map;
+        let Some(memory) = shared::at_home(pid, &map) else { return Ok(Mapped::File) };
+        let writes = procfs::may_write_through(pid, &map)?;
+        if !writes && !terms.maps_read_only {
+            // This guest would let `mprotect` make the mapping writable.
+            return Ok(Mapped::AtHome);
+        }
         let is_known = self.memories.contains_key(&memory);
-        self.hold(memory, (pid, start..end))?;
-        let Some(Memory { file, bytes, is_file, first_content }) = self.memories.get_mut(&memory) else {
+        self.hold(memory, pid, &map, writes)?;
+        let Some(Memory { file, bytes, is_file, first_content, .. }) = self.memories.get_mut(&memory) else {
             return Ok(Mapped::AtHome);
         };
-        let mut part = SharedPart { memory, offset, bytes: *bytes, content: BTreeMap::new() };
+        let mut part =
+            SharedPart { memory, offset: map.offset, writes, bytes: *bytes, content: BTreeMap::new() };
         if is_known {
-            if repeats {
+            if terms.fills_once {
                 part.content.clone_from(first_content);
             }
             return Ok(Mapped::Shared(part));
@@ -153,6 +181,7 @@ impl SharedMemory {
         let files: io::Result<Vec<File>> = self
             .memories
             .values()
+            .filter(|memory| memory.is_writable)
             .filter(|memory| memory.bytes > PAGE && !memory.has_name() && memory.first_content.is_empty())
             .map(|memory| memory.file.try_clone())
             .collect();
@@ -167,24 +196,27 @@ impl SharedMemory {
         }
     }
 
-    /// The file that takes the content of one that comes home; without these parts, or empty at first.
+    /// The file that takes the content of one that comes home; without these parts, or empty at first. `None` if the family may
+    /// only read it: what the guest sends is discarded then.
     ///
     /// # Errors
     /// The kernel's, or that home does not know it.
-    pub fn place(&mut self, number: u64, is_fresh: bool, gone: &[Range<u64>]) -> io::Result<File> {
+    pub fn place(&mut self, number: u64, is_fresh: bool, gone: &[Range<u64>]) -> io::Result<Option<File>> {
         self.settle();
         let unknown = || io::Error::other("shared memory that home does not have");
-        let file = &self.memories.get(&number).ok_or_else(unknown)?.file;
+        let Memory { file, is_writable: true, .. } = self.memories.get(&number).ok_or_else(unknown)? else {
+            return Ok(None);
+        };
         if is_fresh {
             shared::free(file, ALL)?;
         }
         gone.iter().try_for_each(|part| shared::free(file, part.clone()))?;
-        file.try_clone()
+        file.try_clone().map(Some)
     }
 
     /// All of it is home: what is behind its end was never there.
     pub fn trim(&mut self) {
-        for Memory { file, bytes, .. } in self.memories.values() {
+        for Memory { file, bytes, .. } in self.memories.values().filter(|memory| memory.is_writable) {
             if file.metadata().is_ok_and(|file| file.len() != *bytes)
                 && let Err(error) = file.set_len(*bytes)
             {

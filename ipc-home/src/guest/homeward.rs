@@ -32,6 +32,8 @@ pub struct Terms {
     pub ways: bool,
     /// A guest gives shared memory its content when that is new to it, and passes over it later.
     pub fills_once: bool,
+    /// A guest can map shared memory so that `mprotect` cannot make it writable.
+    pub maps_read_only: bool,
 }
 
 impl Guest {

@@ -136,13 +136,13 @@ impl Guest {
         tid: u32,
         task: Stopped,
         (start, length, at_exit): (u64, u64, bool),
-        SharedPart { memory, offset, bytes, content }: SharedPart,
+        SharedPart { memory, offset, writes, bytes, content }: SharedPart,
     ) -> Standing {
         let (Ok(registers), Some(process)) = (task.registers(), self.process_of(tid)) else {
             return Standing::Lost;
         };
         let protection = u32::try_from(registers.rdx & 7).unwrap_or(0);
-        let backing = Backing::Shared { memory, offset, writes: true };
+        let backing = Backing::Shared { memory, offset, writes };
         let vma = Vma { start, end: start + length, protection, backing, advice: Advice::default() };
         let (all, waiter) = (process.shared.clone(), Rc::clone(&self.waiter));
         let is_known = self.terms.fills_once && all.place(memory).is_some();

@@ -171,13 +171,13 @@ impl Sharing {
         for map in
             procfs::maps(pid)?.into_iter().filter(|map| map.segment().is_none() || segments::are_ours(pid))
         {
-            if let Some(memory) = shared::at_home(&map) {
+            if let Some(memory) = shared::at_home(pid, &map) {
                 let place = format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end);
                 sharing.shared.insert(memory, place.into());
                 if shared::has_file(&map) {
                     sharing.is_file.insert(memory);
                 }
-            } else if let Some(memory) = shared::at_home(&MapLine { shared: true, ..map }) {
+            } else if let Some(memory) = shared::at_home(pid, &MapLine { shared: true, ..map }) {
                 sharing.copied.insert(memory);
             }
         }

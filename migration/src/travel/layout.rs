@@ -83,7 +83,7 @@ pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<Tie>)> {
                 "memory of shmget that others can attach; it moves once it is removed (IPC_RMID)",
             ));
         }
-        let vma = classify(&map, &flags, side, &mut ties);
+        let vma = classify(pid, &map, &flags, side, &mut ties);
         layout.vmas.push(vma);
     }
     if let Side::Guest { special, .. } = side {
@@ -97,24 +97,30 @@ pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<Tie>)> {
     Ok((layout, ties))
 }
 
-fn classify(map: &MapLine, flags: &HashMap<u64, Vec<String>>, side: &Side, ties: &mut Vec<Tie>) -> Vma {
+fn classify(
+    pid: u32,
+    map: &MapLine,
+    flags: &HashMap<u64, Vec<String>>,
+    side: &Side,
+    ties: &mut Vec<Tie>,
+) -> Vma {
     let none = Vec::new();
     let flags = flags.get(&map.start).unwrap_or(&none);
     let has = |flag: &str| flags.iter().any(|found| found == flag);
     let mut tie = |reason| ties.push(Tie::of(map, reason));
     let memory = match side {
-        Side::Home | Side::HomeTracked => shared::at_home(map).map(|memory| (memory, map.offset)),
+        Side::Home | Side::HomeTracked => shared::at_home(pid, map).map(|memory| (memory, map.offset)),
         Side::Guest { shared, .. } if map.name == sharing::MAPPED_NAME => shared.at(map.offset),
         Side::Guest { .. } => None,
     };
-    if has("sh") && memory.is_none() && !is_published_only(&map.name) {
+    if has("ht") {
+        tie("huge pages of a hugetlb pool");
+    } else if has("sh") && memory.is_none() && !is_published_only(&map.name) {
         tie("writable memory shared with a file");
     } else if has("io") || has("pf") {
         tie("memory of a device");
     } else if has("sl") {
         tie("sealed: it could not be put in place again at home");
-    } else if has("ht") {
-        tie("huge pages of a hugetlb pool");
     } else if (has("um") || has("uw") && *side == Side::Home) && !matches!(side, Side::Guest { .. }) {
         tie("watched by the program's own userfaultfd");
     }
@@ -197,7 +203,7 @@ mod tests {
         };
         let flags = HashMap::from([(0x1000, vec!["sh".to_owned()])]);
         let mut ties = Vec::new();
-        let vma = classify(&map, &flags, &Side::Home, &mut ties);
+        let vma = classify(0, &map, &flags, &Side::Home, &mut ties);
         assert!(matches!(vma.backing, Backing::Home | Backing::Shared { .. }));
         ties
     }

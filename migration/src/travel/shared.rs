@@ -12,11 +12,27 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, major, minor, seek};
 use rustix::io::Errno;
 
-use crate::procfs::MapLine;
+use crate::pinned::Pinned;
+use crate::procfs::{self, MapLine};
 
-/// The number of the memory that a mapping at home shows.
+/// The number of the memory that a mapping of a process at home shows.
+///
+/// The name only selects among the files of tmpfs: a user with a mount namespace can give any file any name. A mapping that has
+/// disappeared since it was listed is judged by its name, which is safe because [`open`] checks again.
 #[must_use]
-pub fn at_home(map: &MapLine) -> Option<u64> {
+pub fn at_home(pid: u32, map: &MapLine) -> Option<u64> {
+    let is_in_memory = || Pinned::mapping(pid, map.start..map.end).map_or(true, |file| file.is_in_memory());
+    by_name(map).filter(|_| is_in_memory())
+}
+
+/// Whether a descriptor of a process at home refers to such memory.
+#[must_use]
+pub fn is_descriptor(pid: u32, fd: u64) -> bool {
+    let file = Pinned::descriptor(pid, fd);
+    file.is_ok_and(|file| file.name().is_ok_and(|name| is_name(&name)) && file.is_in_memory())
+}
+
+fn by_name(map: &MapLine) -> Option<u64> {
     let is_memory = map.shared && (map.name == ANONYMOUS || map.segment().is_some() || is_name(&map.name));
     let (major, minor) = map.device.split_once(':').filter(|_| is_memory)?;
     let [major, minor] = [major, minor].map(|number| u32::from_str_radix(number, 16).ok());
@@ -47,13 +63,19 @@ pub fn is_name(name: &str) -> bool {
     name.starts_with(POSIX) || name.starts_with(MEMFD) && name.ends_with(NO_NAME)
 }
 
-/// The file by which a process sees it.
+/// Opens the memory with this number through a mapping of it. The caller is root, so it must ask for `writes` only if
+/// [`procfs::may_write_through`] allows it.
 ///
 /// # Errors
-/// The kernel's, also when the process has unmapped it.
-pub fn open(pid: u32, mapping: &Range<u64>, writes: bool) -> io::Result<File> {
-    let Range { start, end } = mapping;
-    File::options().read(true).write(writes).open(format!("/proc/{pid}/map_files/{start:x}-{end:x}"))
+/// The kernel's; also when the process has unmapped it, or mapped something else there.
+pub fn open(pid: u32, mapping: Range<u64>, memory: u64, writes: bool) -> io::Result<File> {
+    let file = Pinned::mapping(pid, mapping)?;
+    let seen = file.metadata()?;
+    let inode = procfs::listed_inode(seen.ino(), &file.name()?);
+    if !file.is_in_memory() || number(major(seen.dev()), minor(seen.dev()), inode) != Some(memory) {
+        return Err(io::Error::other("a mapping of shared memory was replaced"));
+    }
+    file.open(writes)
 }
 
 /// What was ever written in a part of it. All else is zero, and takes no memory.
@@ -151,11 +173,11 @@ mod tests {
             ("/var/lib/data.mdb", None),
             ("", None),
         ] {
-            assert_eq!(at_home(&map(name, true)), memory, "{name}");
+            assert_eq!(by_name(&map(name, true)), memory, "{name}");
         }
-        assert_eq!(at_home(&map("/memfd:pool (deleted)", false)), None, "a copy of its own");
+        assert_eq!(by_name(&map("/memfd:pool (deleted)", false)), None, "a copy of its own");
         let of_disk = MapLine { device: "08:01".into(), ..map("/dev/shm/pool", true) };
-        assert_eq!(at_home(&of_disk), None);
+        assert_eq!(by_name(&of_disk), None);
     }
 
     #[test]

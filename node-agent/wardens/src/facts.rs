@@ -11,7 +11,8 @@ pub(super) fn own() -> Facts {
     let version = env!("CARGO_PKG_VERSION");
     let facts =
         Facts::default().with(VERSION, &version).with(VDSO, &own.bytes()).with(VDSO_DATA, &own.data());
-    facts.with(SHARES_MEMORY, &true).with(SUPPLEMENTS, &true).with(WAYS, &true).with(FILLS_ONCE, &true)
+    let capabilities = [SHARES_MEMORY, SUPPLEMENTS, WAYS, FILLS_ONCE, MAPS_READ_ONLY];
+    capabilities.into_iter().fold(facts, |facts, name| facts.with(name, &true))
 }
 
 /// What the other one does for a family; a guest warden has only the terms that both sides share.
@@ -24,6 +25,7 @@ pub(super) fn terms(of: &Facts) -> Terms {
         supplements: has(SUPPLEMENTS),
         ways: has(WAYS),
         fills_once: has(FILLS_ONCE),
+        maps_read_only: has(MAPS_READ_ONLY),
     }
 }
 
@@ -54,6 +56,7 @@ const OPEN_FAMILIES: &str = "open-families";
 const SHARES_MEMORY: &str = "shares-memory";
 const SUPPLEMENTS: &str = "supplements";
 const FILLS_ONCE: &str = "fills-once";
+const MAPS_READ_ONLY: &str = "maps-read-only";
 const WAYS: &str = "ways";
 const VDSO: &str = "vdso";
 const VDSO_DATA: &str = "vdso-data";

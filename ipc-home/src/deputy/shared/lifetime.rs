@@ -29,11 +29,11 @@ impl SharedMemory {
         self.kept = self.weight();
     }
 
-    /// Number and size of those that somebody can still read when the family has ended.
+    /// Number and size of those that the family can write and that others can still read when it has ended.
     #[must_use]
     pub fn outliving(&self) -> Vec<(u64, u64)> {
         let outlives = |number: u64, memory: &Memory| {
-            memory.has_name() || memory.is_file && sharers::has_strangers(number, &[])
+            memory.is_writable && (memory.has_name() || memory.is_file && sharers::has_strangers(number, &[]))
         };
         let all = self.memories.iter().filter(|(number, memory)| outlives(**number, memory));
         all.map(|(number, memory)| (*number, memory.bytes)).collect()

@@ -54,7 +54,7 @@ impl SharedMemory {
             if self.knows(number) {
                 continue;
             }
-            let file = shared::open(outer, &(vma.start..vma.end), false)?;
+            let file = shared::open(outer, vma.start..vma.end, number, false)?;
             let bytes = file.metadata()?.len();
             self.add(number, file, 0..bytes);
         }

@@ -136,7 +136,7 @@ impl HomeWarden {
                 true => self.shared().place(memory, order.plan.fresh, &gone).map_err(describe),
                 false => Err("the family does not come home".to_owned()),
             };
-            let target = place.map(|memory| Some(Target { memory, uffd: None, staged: None }));
+            let target = place.map(|file| file.map(|memory| Target { memory, uffd: None, staged: None }));
             let _ = order.done.send(target);
             return;
         }

@@ -39,7 +39,7 @@ impl HomeWarden {
     }
 
     async fn fetch_shared(&mut self, guest: u64, memory: u64, bytes: u64) -> Result<(), String> {
-        let file = self.shared().place(memory, false, &[]).map_err(describe)?;
+        let Some(file) = self.shared().place(memory, false, &[]).map_err(describe)? else { return Ok(()) };
         let answer = |message: &ToHome| match message {
             ToHome::Shared(stretch) => Some(Ok(stretch.clone())),
             _ => None,
