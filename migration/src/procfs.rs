@@ -184,6 +184,14 @@ pub fn threads(pid: u32) -> io::Result<Vec<u32>> {
     Ok(found)
 }
 
+/// The children of all threads of a process; none if it is gone.
+#[must_use]
+pub fn children(pid: u32) -> Vec<u32> {
+    let of_thread = |tid| text(format!("/proc/{pid}/task/{tid}/children")).ok();
+    let lists: Vec<String> = threads(pid).into_iter().flatten().filter_map(of_thread).collect();
+    lists.iter().flat_map(|list| list.split_whitespace()).filter_map(|child| child.parse().ok()).collect()
+}
+
 /// `/proc/PID/comm`.
 ///
 /// # Errors

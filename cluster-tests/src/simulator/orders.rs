@@ -36,6 +36,7 @@ impl Home {
             }
             ToWarden::Status
             | ToWarden::Partners
+            | ToWarden::Split(_)
             | ToWarden::PeerGone { .. }
             | ToWarden::NodeGone { .. }
             | ToWarden::NodeAt { .. } => return,

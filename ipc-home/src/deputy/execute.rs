@@ -69,6 +69,11 @@ impl Deputy {
                 self.answer(thread, tid, seq, -i64::from(libc::EAGAIN), FileClass::Other, Bytes::new());
                 Ok(thread.park(task))
             }
+            Work::Birth { seq, flags, .. } if self.forks_at_home(thread.pid, flags) => {
+                self.come_home(thread, tid, seq);
+                self.effects.push_back(Effect::Fork { pid: thread.pid });
+                Ok(thread.park(task))
+            }
             Work::Birth { seq, flags, exit_signal } => {
                 let args = [birth_flags(flags) | u64::from(exit_signal), 0, 0, 0, 0, 0];
                 let call = Call::plain(seq, number(libc::SYS_clone), flags);

@@ -35,6 +35,7 @@ mod rights;
 mod shared;
 mod signals;
 mod slots;
+mod split;
 mod state;
 mod turn;
 mod work;
@@ -88,6 +89,8 @@ pub struct Deputy {
     held: HashMap<u32, Vec<Vec<u8>>>,
     shared: SharedMemory,
     leases: Leases,
+    /// A fork that starts a pool of workers brings the family home.
+    splits_at_forks: bool,
 }
 
 impl Deputy {
@@ -107,6 +110,7 @@ impl Deputy {
             lasting_calls: 0,
             confinement: None,
             recalled: false,
+            splits_at_forks: false,
             terms: Terms::default(),
             held: HashMap::new(),
         }

@@ -110,6 +110,11 @@ pub enum Effect {
         /// The process.
         pid: u32,
     },
+    /// A process waits before a fork until the warden has brought the family home.
+    Fork {
+        /// The process.
+        pid: u32,
+    },
     /// This thread has opened a file, and is about to hear of it.
     Opened(u32, Descriptor),
     /// A thread has a new program image; nothing of it has run yet.

@@ -34,6 +34,8 @@ pub struct Terms {
     pub fills_once: bool,
     /// A guest can map shared memory so that `mprotect` cannot make it writable.
     pub maps_read_only: bool,
+    /// A guest lets a thread wait before a fork when home answers it with `ComeHome`.
+    pub waits_at_forks: bool,
 }
 
 impl Guest {
@@ -86,6 +88,10 @@ impl Guest {
                 at_exit.then_some((addr, length)),
                 ("mmap of a shared writable file", libc::ENODEV),
             ),
+            // Home recalls the family on its own for this, so it is not asked to.
+            Standing::Trapped(task, Trapped::Birth(birth)) if birth.tid == 0 => {
+                wait_for_home(task, &birth.registers)
+            }
             // It stands still: the call is made again wherever it goes on.
             other => {
                 thread.standing = other;

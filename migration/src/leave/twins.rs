@@ -17,9 +17,7 @@ pub(super) fn any(pid: u32) -> io::Result<Option<u32>> {
 
 /// One among the children of a process, which is quick enough for one that stands still.
 pub(super) fn among_children(pid: u32) -> Option<u32> {
-    let children = |tid| procfs::text(format!("/proc/{pid}/task/{tid}/children")).ok();
-    let lists: Vec<String> = procfs::threads(pid).ok()?.into_iter().filter_map(children).collect();
-    lasting(pid, lists.iter().flat_map(|list| list.split_whitespace()).filter_map(|child| child.parse().ok()))
+    lasting(pid, procfs::children(pid))
 }
 
 /// The child of a `vfork` is waited for: it may have been made just now, and lets its parent go on before it gives up the memory.

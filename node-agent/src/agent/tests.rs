@@ -117,6 +117,7 @@ impl Lone {
                             | ToWarden::PeerGone { .. }
                             | ToWarden::NodeGone { .. }
                             | ToWarden::NodeAt { .. }
+                            | ToWarden::Split(_)
                             | ToWarden::Partners => return,
                         };
                         let Some(answer) = &answers[index] else { return };

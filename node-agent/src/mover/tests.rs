@@ -52,6 +52,7 @@ fn word(action: &Action) -> String {
         Action::Tell(ToWarden::Move { node, .. }) => format!("move {node}"),
         Action::Tell(ToWarden::Recall) => "recall".into(),
         Action::Tell(ToWarden::Status) => "status".into(),
+        Action::Tell(ToWarden::Split(_)) => "split".into(),
         Action::Tell(ToWarden::Partners) => "partners".into(),
         Action::Tell(ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. }) => "gone".into(),
         Action::Tell(ToWarden::NodeAt { .. }) => "at".into(),

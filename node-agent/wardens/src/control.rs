@@ -89,7 +89,27 @@ pub enum ToWarden {
     },
     /// Guest: answered by `Partners`. Wardens that are older than this hang up.
     Partners,
+    /// Home: whether the family splits while it is away, from now on; answered at once by `Status`, also during a move.
+    ///
+    /// In a family that splits, a process that calls `exec` stays at home unless it is the only one, and the family comes home
+    /// before a process forks its third worker (see [`forking_parent`]). The setting is off in a new warden and lasts as long as
+    /// the warden does. Wardens that are older than this hang up, and their families never split.
+    Split(bool),
 }
+
+/// The reason that a warden records when the family came home so that this process could fork a pool of workers.
+#[must_use]
+pub fn fork_reason(parent: u32) -> String {
+    format!("{FORK_REASON}{parent}")
+}
+
+/// The process that was about to fork, if this reason for a return is a [`fork_reason`].
+#[must_use]
+pub fn forking_parent(reason: &str) -> Option<u32> {
+    reason.strip_prefix(FORK_REASON)?.parse().ok()
+}
+
+const FORK_REASON: &str = "the forked workers of process ";
 
 /// A warden's answer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -192,4 +212,15 @@ pub enum WardenRole {
     Home,
     /// Traces the body.
     Guest,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_return_for_a_fork_is_distinguished_from_others() {
+        assert_eq!(forking_parent(&fork_reason(4711)), Some(4711));
+        assert_eq!(forking_parent("clone with CLONE_VM"), None);
+    }
 }

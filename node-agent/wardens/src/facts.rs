@@ -11,7 +11,7 @@ pub(super) fn own() -> Facts {
     let version = env!("CARGO_PKG_VERSION");
     let facts =
         Facts::default().with(VERSION, &version).with(VDSO, &own.bytes()).with(VDSO_DATA, &own.data());
-    let capabilities = [SHARES_MEMORY, SUPPLEMENTS, WAYS, FILLS_ONCE, MAPS_READ_ONLY];
+    let capabilities = [SHARES_MEMORY, SUPPLEMENTS, WAYS, FILLS_ONCE, MAPS_READ_ONLY, WAITS_AT_FORKS];
     capabilities.into_iter().fold(facts, |facts, name| facts.with(name, &true))
 }
 
@@ -26,6 +26,7 @@ pub(super) fn terms(of: &Facts) -> Terms {
         ways: has(WAYS),
         fills_once: has(FILLS_ONCE),
         maps_read_only: has(MAPS_READ_ONLY),
+        waits_at_forks: has(WAITS_AT_FORKS),
     }
 }
 
@@ -57,6 +58,7 @@ const SHARES_MEMORY: &str = "shares-memory";
 const SUPPLEMENTS: &str = "supplements";
 const FILLS_ONCE: &str = "fills-once";
 const MAPS_READ_ONLY: &str = "maps-read-only";
+const WAITS_AT_FORKS: &str = "waits-at-forks";
 const WAYS: &str = "ways";
 const VDSO: &str = "vdso";
 const VDSO_DATA: &str = "vdso-data";

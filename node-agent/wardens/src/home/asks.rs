@@ -15,37 +15,36 @@ use crate::control::{FromWarden, ToWarden};
 
 impl HomeWarden {
     pub(super) async fn answer(&mut self, Asked { question, answers }: Asked) {
-        let answer =
-            match question {
-                ToWarden::Prepare => match self.unheard().await {
-                    Some(reason) => FromWarden::Refused(vec![reason.into()]),
-                    None => self.offer().await,
-                },
-                ToWarden::Move { ref node, accept } => {
+        let answer = match question {
+            ToWarden::Prepare => match self.unheard().await {
+                Some(reason) => FromWarden::Refused(vec![reason.into()]),
+                None => self.offer().await,
+            },
+            ToWarden::Move { ref node, accept } => {
+                let _telling = self.tell_progress(&answers);
+                let moved = self.relocate(Some((node, accept))).await;
+                moved.map_or_else(|reason| self.failure(reason), FromWarden::Moved)
+            }
+            // It has come by itself while the order was on its way.
+            ToWarden::Recall if !self.is_away() && self.has_come_by_itself() => FromWarden::Moved(
+                self.report(&self.settings.node_name, Instant::now(), Duration::ZERO, Sent::default()),
+            ),
+            ToWarden::Recall if !self.is_away() => self.failure("the family is at home".to_owned()),
+            ToWarden::Recall if self.deputy.as_ref().is_some_and(Deputy::is_confined) => {
+                FromWarden::Refused(vec![
+                    "it is confined, and at home nothing would hold what comes back".into(),
+                ])
+            }
+            ToWarden::Recall => match self.unheard().await {
+                Some(reason) => FromWarden::Refused(vec![reason.into()]),
+                None => {
                     let _telling = self.tell_progress(&answers);
-                    let moved = self.relocate(Some((node, accept))).await;
+                    let moved = self.relocate(None).await;
                     moved.map_or_else(|reason| self.failure(reason), FromWarden::Moved)
                 }
-                // It has come by itself while the order was on its way.
-                ToWarden::Recall if !self.is_away() && self.stays().is_some() => FromWarden::Moved(
-                    self.report(&self.settings.node_name, Instant::now(), Duration::ZERO, Sent::default()),
-                ),
-                ToWarden::Recall if !self.is_away() => self.failure("the family is at home".to_owned()),
-                ToWarden::Recall if self.deputy.as_ref().is_some_and(Deputy::is_confined) => {
-                    FromWarden::Refused(vec![
-                        "it is confined, and at home nothing would hold what comes back".into(),
-                    ])
-                }
-                ToWarden::Recall => match self.unheard().await {
-                    Some(reason) => FromWarden::Refused(vec![reason.into()]),
-                    None => {
-                        let _telling = self.tell_progress(&answers);
-                        let moved = self.relocate(None).await;
-                        moved.map_or_else(|reason| self.failure(reason), FromWarden::Moved)
-                    }
-                },
-                news => self.hear_news(&news),
-            };
+            },
+            news => self.hear_news(&news),
+        };
         // An agent that has hung up does not want to know.
         let _ = answers.send(answer);
     }

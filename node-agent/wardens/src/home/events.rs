@@ -6,10 +6,10 @@ use ipc_home::deputy::files;
 use ipc_home::protocol::{FromBody, ToBody};
 use migration::travel::handoff::Incarnation;
 use migration::travel::pages::Run;
-use transport::text::Text;
 
 use super::HomeWarden;
 use super::lines::Line;
+use super::summons::Cause;
 use super::ways::WayEvent;
 use crate::backlog::Load;
 use crate::bulk::Order;
@@ -44,7 +44,7 @@ pub(super) enum Event {
     /// Of shared memory by its name.
     Opening,
     /// The family still needs home for this, since its last return failed.
-    Summons(Text),
+    Summons(Cause),
     Way(WayEvent),
 }
 
@@ -83,7 +83,7 @@ impl HomeWarden {
             Event::Memory(order) => self.lay_out(order),
             Event::Writer => self.is_written_to(),
             Event::Opening => self.on_opening(),
-            Event::Summons(what) if self.is_away() => self.summon(what),
+            Event::Summons(cause) if self.is_away() => self.summon_for(cause),
             // It has come for another reason.
             Event::Summons(_) => {}
             Event::Asked(asked) => self.on_asked(asked),
@@ -154,12 +154,13 @@ impl HomeWarden {
         let _ = asked.answers.send(answer);
     }
 
-    /// What an agent knows of other nodes.
+    /// Takes in what an agent reports or sets, which needs no time.
     pub(super) fn hear_news(&mut self, news: &ToWarden) -> FromWarden {
         match news {
             ToWarden::PeerGone { key } => self.lose(*key),
             ToWarden::NodeGone { node } => self.lose_node(node),
             ToWarden::NodeAt { node, ip } => self.node_is_at(node, *ip),
+            ToWarden::Split(splits) => self.splits = *splits,
             ToWarden::Status
             | ToWarden::Partners
             | ToWarden::Prepare

@@ -12,6 +12,7 @@ use migration::travel::handoff::Incarnation;
 use transport::Epoch;
 
 use super::HomeWarden;
+use super::summons::Cause;
 use crate::handoff::ToGuest;
 use crate::streams::{Frame, Outbox};
 
@@ -98,6 +99,8 @@ impl HomeWarden {
                 // What the deputy has to keep of it counts until it is done with that.
                 let (message, tail, load) = frame;
                 deputy.serve(self.guests.get_mut(guest).map(|guest| guest.terms).unwrap_or_default());
+                // A fork does not wait for a family that has failed to return: it works at the guest too.
+                deputy.split_at_forks(self.splits && !self.summons.has_failed());
                 deputy.message(tid, message, load.within(tail));
             }
             // The last words of a thread that is gone.
@@ -189,6 +192,7 @@ impl HomeWarden {
                     }
                 }
                 Effect::Mapped { pid } => self.keep_new_files(pid),
+                Effect::Fork { pid } => self.summon_for(Cause::Fork(pid)),
                 Effect::Silent { tid } => {
                     self.hang_up(tid);
                     self.lines.first.remove(&tid);

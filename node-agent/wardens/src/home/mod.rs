@@ -20,6 +20,7 @@ mod relocate;
 mod rights;
 mod shared;
 mod state;
+mod stays;
 mod steps;
 mod summons;
 mod ways;
@@ -105,6 +106,8 @@ struct HomeWarden {
     staging: HashMap<u32, Staging>,
     refused: Refused,
     summons: Summons,
+    /// The agent wants the family to split while it is away.
+    splits: bool,
     /// On the files that it has mapped, until it has deputies.
     leases: Leases,
     /// Who leaves home together with it.
@@ -177,6 +180,7 @@ pub(super) async fn run(pid: u32, settings: &Settings) -> Result<(), String> {
         staging: HashMap::new(),
         refused: Refused::default(),
         summons: Summons::default(),
+        splits: false,
         leases: Leases::default(),
         sharers: Sharers::default(),
         shared: SharedMemory::default(),

@@ -54,27 +54,38 @@ impl Programs {
     }
 }
 
+/// Where a new program begins to run.
+enum Start {
+    AtGuest,
+    /// As a plain process that has left the family.
+    AtHome,
+}
+
 impl HomeWarden {
-    /// Processes with a new program follow their family, or go on at home if they cannot.
+    /// Processes with a new program follow their family, or go on at home if they cannot or if the family splits.
     pub(super) async fn send_programs(&mut self) {
         while let Some((pid, task)) = self.programs.waiting.pop_front() {
             self.programs.starting = Some((pid, None));
             let sent = self.send_program(pid, task).await;
             let transfer = self.programs.transfer();
             self.programs.starting = None;
-            if let Err(reason) = sent {
-                tracing::info!(pid, %reason, "the new program goes on at home");
-                if self.shared().is_open_in(pid) {
-                    self.summon("shared memory that it has left at home".into());
+            match sent {
+                Ok(Start::AtGuest) => continue,
+                Ok(Start::AtHome) => tracing::debug!(pid, "the new program splits off and stays at home"),
+                Err(reason) => {
+                    tracing::info!(pid, %reason, "the new program goes on at home");
+                    if self.shared().is_open_in(pid) {
+                        self.summon("shared memory that it has left at home".into());
+                    }
                 }
-                if let Some(guest) = self.guests.at(self.residence().runs_at()) {
-                    guest.control.send(ToGuest::End { pid, transfer }, Bytes::new());
-                }
+            }
+            if let Some(guest) = self.guests.at(self.residence().runs_at()) {
+                guest.control.send(ToGuest::End { pid, transfer }, Bytes::new());
             }
         }
     }
 
-    pub(super) async fn send_program(&mut self, pid: u32, task: Stopped) -> Result<(), String> {
+    async fn send_program(&mut self, pid: u32, task: Stopped) -> Result<Start, String> {
         tracing::debug!(pid, moving = self.under_way.is_some(), "a new program");
         if let Some(deputy) = &mut self.deputy {
             deputy.forget(pid);
@@ -86,6 +97,10 @@ impl HomeWarden {
             frozen.thaw();
             return Err("the family is at home".to_owned());
         };
+        if self.splits && self.deputy.as_ref().is_some_and(|deputy| deputy.keeps_new_program(pid)) {
+            plain(frozen);
+            return Ok(Start::AtHome);
+        }
         let built = self.offer_program(&mut frozen, foothold).await;
         match built {
             Ok((image, area)) => {
@@ -95,7 +110,7 @@ impl HomeWarden {
                     let _ = signal::kill(pid, libc::SIGKILL);
                 }
                 self.catch_up();
-                taken
+                taken.map(|()| Start::AtGuest)
             }
             Err(reason) => {
                 plain(frozen);

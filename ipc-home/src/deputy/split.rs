@@ -1,0 +1,129 @@
+//! Splitting a family that the balancer has moved, so that its workers can be placed one by one.
+//!
+//! A family always migrates as a whole, so workers separate by way of home: a new program stays there, and a pool of forked
+//! workers is created there, where its pages are shared instead of copied.
+
+use migration::procfs;
+
+use super::Deputy;
+
+impl Deputy {
+    /// Sets whether the fork rule applies to the calls that follow.
+    pub fn split_at_forks(&mut self, splits: bool) {
+        self.splits_at_forks = splits;
+    }
+
+    /// Whether a process that has just called `exec` stays at home, if the family splits.
+    #[must_use]
+    pub fn keeps_new_program(&self, pid: u32) -> bool {
+        let exec = Exec {
+            is_confined: self.is_confined(),
+            has_relatives: self.pids().any(|other| other != pid && self.is_alive(other)),
+            has_shared_memory_open: self.shared.has_files() && self.shared.is_open_in(pid),
+        };
+        exec.stays_at_home()
+    }
+
+    /// Whether the family has to come home before this process calls `clone` with these flags.
+    pub(super) fn forks_at_home(&self, pid: u32, flags: u64) -> bool {
+        let is_vforked = |child: &u32| self.processes.get(child).is_some_and(|home| home.borrows_memory);
+        let workers = || {
+            let children = procfs::children(pid).into_iter().filter(|child| !is_vforked(child));
+            children
+                .filter(|child| procfs::stat_field(*child, FLAGS_FIELD).is_ok_and(is_worker))
+                .take(WORKERS_MAX)
+                .count()
+        };
+        self.splits_at_forks
+            && self.terms.waits_at_forks
+            && self.can_come_home(pid)
+            && starts_pool(flags, workers)
+    }
+}
+
+/// A process right after `exec`.
+#[derive(Clone, Copy, Debug)]
+struct Exec {
+    is_confined: bool,
+    /// Its family has another living process.
+    has_relatives: bool,
+    /// It has inherited a descriptor of memory whose content is at the guest.
+    has_shared_memory_open: bool,
+}
+
+impl Exec {
+    fn stays_at_home(self) -> bool {
+        self.has_relatives && !self.is_confined && !self.has_shared_memory_open
+    }
+}
+
+/// Whether a `clone` would give its caller more than [`WORKERS_MAX`] workers, of which it has `workers` now.
+fn starts_pool(flags: u64, workers: impl FnOnce() -> usize) -> bool {
+    // A thread is no child, a child of `vfork` is about to exec, and `CLONE_PARENT` makes a sibling.
+    let others = libc::CLONE_THREAD | libc::CLONE_VFORK | libc::CLONE_PARENT;
+    flags & u64::from(others.unsigned_abs()) == 0 && workers() >= WORKERS_MAX
+}
+
+/// Whether the kernel's flags of a child say that it lives and has not called `exec`. A deputy forks and execs when its body does,
+/// so this holds for children at home and away alike.
+fn is_worker(flags: u64) -> bool {
+    flags & (PF_FORKNOEXEC | PF_EXITING) == PF_FORKNOEXEC
+}
+
+/// Living children without `exec` that a process may have before its next fork brings the family home. Two allow for a pipeline
+/// or a helper process.
+const WORKERS_MAX: usize = 2;
+
+/// `flags` in proc(5)'s list for `stat`, and its bits from linux/sched.h.
+const FLAGS_FIELD: usize = 9;
+const PF_EXITING: u64 = 0x04;
+const PF_FORKNOEXEC: u64 = 0x40;
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn a_new_program_stays_at_home_unless_it_is_alone_or_tied_to_its_family() {
+        let exec = Exec { is_confined: false, has_relatives: true, has_shared_memory_open: false };
+        assert!(exec.stays_at_home());
+        assert!(!Exec { has_relatives: false, ..exec }.stays_at_home());
+        assert!(!Exec { is_confined: true, ..exec }.stays_at_home());
+        assert!(!Exec { has_shared_memory_open: true, ..exec }.stays_at_home());
+    }
+
+    #[test]
+    fn the_third_fork_starts_a_pool() {
+        let fork = u64::from((libc::CLONE_CHILD_SETTID | libc::CLONE_CHILD_CLEARTID).unsigned_abs());
+        assert_eq!([0, 1, 2, 3].map(|workers| starts_pool(fork, || workers)), [false, false, true, true]);
+        for flags in
+            [libc::CLONE_VM | libc::CLONE_THREAD, libc::CLONE_VM | libc::CLONE_VFORK, libc::CLONE_PARENT]
+        {
+            assert!(!starts_pool(flags.unsigned_abs().into(), || 2), "{flags:#x}");
+        }
+    }
+
+    #[test]
+    fn zombies_and_children_that_have_called_exec_are_not_workers() {
+        let script = "import os, subprocess, sys
+os.fork() or sys.exit(len(os.read(0, 1)))
+os.waitid(os.P_PID, os.fork() or os._exit(0), os.WEXITED | os.WNOWAIT)
+cat = subprocess.Popen('cat', stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+cat.stdin.write(b'x'); cat.stdout.read(1)
+print(flush=True); os.read(0, 1)
+cat.communicate(); os.wait(); os.wait()";
+        let mut python = Command::new("python3");
+        let mut parent =
+            python.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        BufReader::new(parent.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
+        let children = procfs::children(parent.id()).into_iter();
+        let workers: Vec<bool> =
+            children.map(|child| is_worker(procfs::stat_field(child, FLAGS_FIELD).unwrap())).collect();
+        drop(parent.stdin.take());
+        assert!(parent.wait().unwrap().success());
+        assert_eq!(workers, [true, false, false]);
+    }
+}
