@@ -118,7 +118,7 @@ impl SharedMemory {
         Ok(())
     }
 
-    /// What a deputy has mapped at this address for its body. Only a guest that fills memory once is sent its content again.
+    /// Classifies the mapping that a deputy has made for its body. Only a guest that fills memory once is sent its content again.
     pub(super) fn mapped(
         &mut self,
         family: &[u32],

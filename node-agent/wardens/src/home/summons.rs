@@ -48,7 +48,7 @@ impl Summons {
         self.again.is_some()
     }
 
-    /// Records a cause, unless a failed return is not yet due again. A fork does not replace a need, which users have to hear of.
+    /// Records a cause, unless a failed return is not yet due again. A fork does not replace a need, which must be reported.
     fn add(&mut self, cause: Cause, now: Instant) {
         let is_due = self.again.is_none_or(|(due, _)| due <= now);
         if is_due && (self.cause.is_none() || matches!(cause, Cause::Need(_))) {
