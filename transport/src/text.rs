@@ -62,8 +62,10 @@ pub fn cut(text: &mut String, bytes_max: usize) {
 /// The first reasons of a list, and how many more there are.
 #[must_use]
 pub fn few<T: Into<Text>>(all: Vec<T>) -> Vec<Text> {
-    let more = all.len().saturating_sub(REASONS_MAX);
-    let first = all.into_iter().take(REASONS_MAX).map(Into::into);
+    // A list that was shortened before must keep its count.
+    let kept = if all.len() == REASONS_MAX + 1 { all.len() } else { REASONS_MAX };
+    let more = all.len().saturating_sub(kept);
+    let first = all.into_iter().take(kept).map(Into::into);
     first.chain((more > 0).then(|| format!("and {more} more reasons").into())).collect()
 }
 
