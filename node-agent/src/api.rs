@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ipc_home::confinement::Profile;
 use machine::exit::Failure;
+use machine::mark::Mark;
 use serde::{Deserialize, Serialize};
 use tui::model::{LoggedEvent, View};
 use wardens::control::MoveReport;
@@ -23,7 +24,7 @@ pub use report::{
 };
 
 /// The version of these types. Both ends are the same binary, except while it is being replaced.
-pub const VERSION: u32 = 4;
+pub const VERSION: u32 = 5;
 
 /// Before what a program has come home for, in the event that tells it.
 pub const CAME_HOME: &str = "came home by itself, for ";
@@ -53,8 +54,11 @@ pub enum Request {
         /// Also the processes that are not in homing's care.
         all: bool,
     },
-    /// Take the asking process into care, before it becomes the user's program; answered by `Registered`.
-    Register,
+    /// Start a run with the asking process, before it executes the user's program; answered by `Registered`.
+    Register {
+        /// Do not manage its descendants.
+        alone: bool,
+    },
     /// Move a process; answered by `Moved`, `Plan` or `Started`, with `Progress` before.
     Move(MoveRequest),
     /// Where a process can move; answered by `Why`.
@@ -94,7 +98,7 @@ pub enum Request {
     RaftStatus,
     /// Take this node out of the cluster for good, and end its agent; answered by `Revoked`.
     Leave,
-    /// Leave a process where it is, or let it move by load again; answered by `Pinned`.
+    /// Leave the run of a process where it is, or let it move by load again; answered by `Pinned`.
     Pin {
         /// The pid at home.
         pid: u32,
@@ -104,7 +108,7 @@ pub enum Request {
     /// About submitted jobs; answered by `Job`.
     Job(JobRequest),
     /// Let the asking process, which has registered, do no more at home than this while it is away; answered by
-    /// `Registered`.
+    /// `Agreed`.
     Confine(Profile),
     /// Have a node emptied, or used again; answered by `Agreed`.
     Drain {
@@ -173,7 +177,10 @@ pub enum Response {
     /// To `View`.
     View(Box<View>),
     /// To `Register`.
-    Registered,
+    Registered {
+        /// The mark that the process must apply to itself.
+        mark: Mark,
+    },
     /// To `Move`, while it is under way.
     Progress {
         /// Pre-copy round, from 1; 0 before the first.
@@ -233,7 +240,7 @@ pub enum Response {
     Failed(Failure),
     /// To `Job`.
     Job(JobResponse),
-    /// To `Drain`, `Reclaim` and `Block`: it is to be so.
+    /// To `Confine`, `Drain`, `Reclaim` and `Block`: it is to be so.
     Agreed,
     /// To `Best`.
     Best {

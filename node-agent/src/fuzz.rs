@@ -19,7 +19,10 @@ use wardens::control::{
 };
 
 use crate::agent::balance::talk::{Facts, Room, RoomAnswer, Wish};
-use crate::agent::protocol::{BodySample, Hello, Machine, NodeSample, PeerRequest, PeerResponse, Report};
+use crate::agent::protocol::{
+    BodySample, Details, Hello, Machine, NodeSample, PeerRequest, PeerResponse, Report, Stay, TaskUsage,
+    TreeNode,
+};
 use crate::api::jobs::{JobRequest, NewJob};
 use crate::api::{
     AuthorityReport, Greeting, MoveRequest, Reason, Request, Response, RotationReport, Target, WhyReport,
@@ -52,11 +55,36 @@ fn new_job() -> NewJob {
         ..Spec::new(vec![b"sim".to_vec()], b"/tmp".to_vec(), Home::Node("alpha".into()))
     };
     let owner = Owner { uid: 1000, gid: 1000, groups: vec![44] };
-    NewJob { owner, spec, usual_home: true, after: vec!["71".into()], after_any: vec![] }
+    NewJob {
+        owner,
+        spec,
+        usual_home: true,
+        memory_limit_bytes: Some(1 << 30),
+        after: vec!["71".into()],
+        after_any: vec![],
+    }
 }
 
 fn accept() -> Accept {
     Accept { addr: ([10, 0, 0, 2], 7750).into(), key: KeyHash([8; 32]) }
+}
+
+fn details() -> Details {
+    let (task, nodes) = (TaskId { job: 71, index: 3 }, vec![policy::balance::NodeNumber(2)]);
+    Details {
+        processes: vec![TreeNode { pid: 78, parent: Some(77), job: Some("71_3".into()), is_held: true }],
+        tasks: vec![TaskUsage {
+            task,
+            attempt: 1,
+            is_over: false,
+            processes: 2,
+            cpu_ms: 900,
+            memory_bytes: 4096,
+            nodes,
+        }],
+        immobile: vec![(71, "sim: it is pinned".into())],
+        stays: vec![Stay { family: process(), warden: 5, cpu_ms: 700, memory_bytes: Some(4096) }],
+    }
 }
 
 fn report() -> Report {
@@ -203,6 +231,8 @@ fn messages_of_other_agents() {
             PeerRequest::Wish(Box::new(wish())),
             PeerRequest::Room(Box::new(room())),
             PeerRequest::Signal { task: TaskId { job: 71, index: 3 }, attempt: 1, signal: 15, by: 1000 },
+            PeerRequest::EndLeftovers { job: 71, index: Some(3), by: 1000 },
+            PeerRequest::Details(Box::new(details())),
         ];
         let refused = Refusal::CpuFlags { missing: vec!["avx512f".into()] };
         let answered = [
@@ -268,7 +298,7 @@ fn messages_of_users_and_answers_to_them() {
         let movement = MoveRequest { pid: 7, to: Target::Node("bravo".into()), dry_run: false, wait: true };
         let requests = [
             Request::View { all: true },
-            Request::Register,
+            Request::Register { alone: false },
             Request::Confine(ipc_home::confinement::Profile::Files),
             Request::Move(movement),
             Request::Why { pid: 7, node: Some("bravo".into()) },

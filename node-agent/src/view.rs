@@ -1,6 +1,6 @@
 //! Makes the view that `ps`, `nodes` and `top` show out of what the nodes report.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use transport::{NodeId, wire};
 use tui::model::{Flow, LoggedEvent, Node, NodeState, Process, ProcessState, VIEW_VERSION, View};
@@ -61,6 +61,7 @@ pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[Known<'_>], events: Vec<L
         events,
         moves: reports().flat_map(|(_, report)| report.moves.clone()).take(MOVES_MAX).collect(),
         confined: Vec::new(),
+        lineage: Vec::new(),
     }
 }
 
@@ -85,10 +86,14 @@ pub fn add_up(flows: impl IntoIterator<Item = Flow>) -> Vec<Flow> {
 #[must_use]
 pub fn fitted(mut view: View) -> View {
     let mut bytes = Vec::new();
-    while !view.processes.is_empty() && wire::encode(&view, &mut bytes).is_err() {
+    loop {
+        let listed: HashSet<_> = view.processes.iter().map(Process::id).collect();
+        view.lineage.retain(|lineage| listed.contains(&lineage.process));
+        if view.processes.is_empty() || wire::encode(&view, &mut bytes).is_ok() {
+            return view;
+        }
         view.processes.truncate(view.processes.len() * 3 / 4);
     }
-    view
 }
 
 /// Cuts a command to what a table or a frame has room for.

@@ -7,9 +7,11 @@ use serde::{Deserialize, Serialize};
 
 mod conversation;
 mod happenings;
+mod lineage;
 
 pub use conversation::{Conversation, Talker};
 pub use happenings::{EventLevel, LoggedEvent, MoveInProgress};
+pub use lineage::Lineage;
 
 /// The version of these types; it changes when a reader of version 1 would misread them.
 pub const VIEW_VERSION: u32 = 1;
@@ -40,6 +42,9 @@ pub struct View {
     pub moves: Vec<MoveInProgress>,
     /// The processes among them that may do less at home while they are away.
     pub confined: Vec<Confined>,
+    /// Parent, job and obstacle of the processes, as far as their homes report them.
+    #[serde(default)]
+    pub lineage: Vec<Lineage>,
 }
 
 impl Default for View {
@@ -55,6 +60,7 @@ impl Default for View {
             events: Vec::new(),
             moves: Vec::new(),
             confined: Vec::new(),
+            lineage: Vec::new(),
         }
     }
 }

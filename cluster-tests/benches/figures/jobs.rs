@@ -93,7 +93,14 @@ impl User {
         let command = vec![b"/bin/sleep".to_vec(), b"100000".to_vec()];
         let spec = Spec { cpus, ..Spec::new(command, b"/".to_vec(), Home::Any) };
         let owner = Owner { uid: 0, gid: 0, groups: vec![] };
-        let job = Box::new(NewJob { owner, spec, usual_home: true, after: vec![], after_any: vec![] });
+        let job = Box::new(NewJob {
+            owner,
+            spec,
+            usual_home: true,
+            memory_limit_bytes: None,
+            after: vec![],
+            after_any: vec![],
+        });
         match self.ask(JobRequest::Submit { once, job })? {
             JobResponse::Submitted { job } => Ok(job),
             other => Err(format!("the agent answered {other:?}").into()),

@@ -47,6 +47,7 @@ impl Guest {
     /// A body is about to end: its account is for whoever waits for the process, or for its next program.
     pub(super) fn close_account(&mut self, pid: u32) {
         let Some(process) = self.processes.get(&pid).filter(|process| !process.ending) else { return };
+        self.cpu_time.read(process.outer);
         if self.closed.len() >= CLOSED_MAX {
             // Their parents do not ask.
             self.closed.clear();

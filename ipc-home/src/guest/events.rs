@@ -103,6 +103,7 @@ impl Guest {
 
     fn ended(&mut self, outer: u32, event: Event) {
         self.early.remove(&outer);
+        self.cpu_time.close(outer);
         let Some(tid) = self.by_outer.remove(&outer) else { return };
         tracing::debug!(tid, ?event, "a body thread has ended");
         let Some(thread) = self.threads.get(&tid) else { return };

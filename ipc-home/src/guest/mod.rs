@@ -19,6 +19,7 @@ mod births;
 mod calls;
 mod clocks;
 mod clone;
+mod cpu_time;
 mod direct;
 mod effect;
 mod events;
@@ -94,6 +95,7 @@ pub struct Guest {
     going_home: bool,
     /// The accounts of bodies that have ended here, until somebody has waited for them at home.
     closed: HashMap<u32, Account>,
+    cpu_time: cpu_time::CpuTime,
     /// On the memory of each process, by pid: a new program keeps those of the former one.
     limits: HashMap<u32, Limits>,
     terms: Terms,
@@ -126,6 +128,7 @@ impl Guest {
             late_signals: Vec::new(),
             going_home: false,
             closed: HashMap::new(),
+            cpu_time: cpu_time::CpuTime::default(),
             limits: HashMap::new(),
             terms,
             direct: direct::Direct::new(key),

@@ -136,6 +136,14 @@ impl Sharers {
     }
 }
 
+/// Returns the identifiers of the shared memory that a process has mapped. Processes with one in common migrate together.
+///
+/// # Errors
+/// If its mappings cannot be read.
+pub fn memory_ids(pid: u32) -> io::Result<Vec<u64>> {
+    Ok(Sharing::of(pid)?.shared.into_keys().collect())
+}
+
 /// Whether a process has ended, or has given up its memory on the way to that.
 #[must_use]
 pub fn is_ending(pid: u32) -> bool {

@@ -46,6 +46,8 @@ impl Launch {
         let env = &mut setting.env;
         env.push((JOB_VARIABLE.into(), job.id.to_string().into()));
         env.push((ATTEMPT_VARIABLE.into(), attempt.to_string().into()));
+        // `make -j0` fails and `xargs -P0` has no limit, so a task that reserves no core is told 1.
+        env.push((CPUS_VARIABLE.into(), spec.cpus.max(1).to_string().into()));
         if spec.array.is_some() {
             env.push((INDEX_VARIABLE.into(), index.to_string().into()));
         }
@@ -105,6 +107,9 @@ pub const INDEX_VARIABLE: &str = "HOMING_TASK";
 
 /// Its attempt, from 0.
 pub const ATTEMPT_VARIABLE: &str = "HOMING_ATTEMPT";
+
+/// The number of cores that it has reserved.
+pub const CPUS_VARIABLE: &str = "HOMING_CPUS";
 
 /// Characters of a reason that go into the record.
 const REASON_CHARS_MAX: usize = 1000;

@@ -22,6 +22,7 @@ pub mod signal;
 pub mod start;
 pub mod step;
 pub mod tend;
+pub mod tree;
 
 /// Changes the queue; afterwards this node knows it.
 ///

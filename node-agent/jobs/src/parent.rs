@@ -1,41 +1,36 @@
 //! The parent of one attempt of a job: the hidden verb `job-parent`.
 //!
-//! It starts the program, keeps its output, ends it when its time is over, passes signals on, and writes down how it
-//! ended. No agent is needed for any of that: agents come and go, and find the [record](super::record).
+//! It starts the program, keeps its output, ends its process tree when its time is over, passes signals on, and records how
+//! it ended. No agent is needed for any of that: agents come and go, and find the [record](super::record).
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::pin::pin;
-use std::process::ExitStatus;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use cluster::queue::{End, TaskId};
+use cluster::queue::TaskId;
 use futures::future::join_all;
-use machine::config::{KNOWN_LOST_FILE, LOST_FILE, home_warden_file};
-use machine::exit::{ExitCode, Failure, JOB_LOST};
-use machine::group;
-use migration::sys::{pidfd, readiness};
+use machine::exit::{ExitCode, Failure};
+use machine::losses::Inbox;
+use machine::{group, proc};
 use rustix::fs::Mode;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
-use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
 
-use crate::launch::Launch;
 use crate::output::Keeper;
-use crate::record::{Lock, Record, Started, Status};
+use crate::record::{Lock, Record, Status};
 use begin::{Program, start};
+use supervise::Supervisor;
 
 mod begin;
+mod supervise;
 
 /// Keeps one attempt to its end. `tell` has the agent at this socket look at the task, whenever there is news of it; one that is
 /// not there looks by itself when it comes.
@@ -66,14 +61,19 @@ async fn keep(record: &Record, lock: &Lock, tell: impl AsyncFn(&Path, TaskId)) -
     // Once this record is removed, another cluster's job may have one of the same name.
     let dir = File::open(record.dir())?;
     let own = Record::at(format!("/proc/self/fd/{}", dir.as_raw_fd()).into());
-    let Program { child, started, outputs, limit } = match start(record, lock, &launch).await? {
+    let parent = proc::process(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
+    let losses = Inbox::create(&launch.wardens, &parent)?;
+    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
+    let exits = signal(SignalKind::child())?;
+    let Program { started, outputs, ends_at } = match start(record, lock, &launch, &parent).await? {
         Ok(program) => program,
         Err(end) => {
-            write_down(&own, lock, &Status { end, dropped_bytes: 0 }).await;
+            write_down(&own, lock, &Status::plain(end)).await;
             tell_agent().await;
             return Ok(());
         }
     };
+    let mut supervisor = Supervisor::new(started, own.clone(), exits);
     tell_agent().await;
     let dropped = Arc::new(AtomicU64::new(0));
     let copies = outputs.map(|(output, stream)| {
@@ -81,14 +81,13 @@ async fn keep(record: &Record, lock: &Lock, tell: impl AsyncFn(&Path, TaskId)) -
         tokio::spawn(copy(output, keeper, Arc::clone(&dropped)))
     });
     let mut copies = join_all(copies);
-    let end = wait(child, &started, &launch, limit, signals).await;
-    if end == End::TimeLimit || own.is_unwanted() {
-        clear(&started).await;
-    }
+    let end = supervisor.wait_for_program(ends_at, losses, signals).await;
     // What the program has written is in the pipes; what it has left behind may hold them for long.
     let is_drained = timeout(DRAIN_MAX, &mut copies).await.is_ok();
-    write_down(&own, lock, &Status { end, dropped_bytes: dropped.load(Ordering::Relaxed) }).await;
+    let (dropped_bytes, has_leftovers) = (dropped.load(Ordering::Relaxed), supervisor.has_processes());
+    write_down(&own, lock, &Status { end, dropped_bytes, has_leftovers }).await;
     tell_agent().await;
+    supervisor.wait_for_leftovers().await;
     if !is_drained {
         copies.await;
     }
@@ -101,93 +100,6 @@ async fn copy(mut output: Receiver, mut keeper: Keeper, dropped: Arc<AtomicU64>)
         let before = keeper.dropped_bytes();
         keeper.keep(&buffer[..length]);
         dropped.fetch_add(keeper.dropped_bytes() - before, Ordering::Relaxed);
-    }
-}
-
-/// Ends a program whose time is over, as long as this is kept: its process must not be reaped meanwhile.
-struct Limit {
-    ends_at: Option<Instant>,
-    clock: JoinHandle<()>,
-}
-
-impl Limit {
-    fn new(started: &Started, limit: Option<Duration>) -> Limit {
-        let (started, ends_at) = (started.clone(), limit.and_then(|limit| Instant::now().checked_add(limit)));
-        let clock = tokio::spawn(async move {
-            let Some(ends_at) = ends_at else { return };
-            sleep_until(ends_at.into()).await;
-            started.signal(Signal::TERM);
-            sleep(GRACE).await;
-            started.signal(Signal::KILL);
-        });
-        Limit { ends_at, clock }
-    }
-
-    fn is_over(&self) -> bool {
-        self.ends_at.is_some_and(|ends_at| Instant::now() >= ends_at)
-    }
-}
-
-impl Drop for Limit {
-    fn drop(&mut self) {
-        self.clock.abort();
-    }
-}
-
-/// Waits for the end of the program.
-async fn wait(
-    mut child: Child,
-    started: &Started,
-    launch: &Launch,
-    limit: Limit,
-    mut signals: mpsc::Receiver<Signal>,
-) -> End {
-    let mut ended = pin!(ended(started.pid));
-    loop {
-        tokio::select! {
-            () = &mut ended => break,
-            Some(signal) = signals.recv() => started.signal(signal),
-        }
-    }
-    let is_over_time = limit.is_over();
-    drop(limit);
-    // A warden's word is there as long as its process is not reaped.
-    let lost = [LOST_FILE, KNOWN_LOST_FILE].into_iter().find_map(|kind| {
-        let word = home_warden_file(&launch.wardens, started.pid, started.start_ticks, kind);
-        std::fs::read_to_string(word).ok()
-    });
-    match (child.wait().await, lost) {
-        (Ok(status), Some(reason)) if status.code() == Some(JOB_LOST) => End::Lost { reason },
-        (Ok(_), _) if is_over_time => End::TimeLimit,
-        (Ok(status), _) => how(status),
-        (Err(error), _) => End::Lost { reason: format!("its parent cannot wait for it: {error}") },
-    }
-}
-
-/// Ends what an unwanted program has left in its group. As long as somebody is there, the number belongs to nobody else.
-async fn clear(started: &Started) {
-    let began = Instant::now();
-    while started.has_group() && began.elapsed() < 2 * GRACE {
-        if began.elapsed() >= GRACE {
-            started.signal_group(Signal::KILL);
-        }
-        sleep(GROUP_LOOK).await;
-    }
-}
-
-/// Waits for the end of a child without reaping it.
-async fn ended(pid: u32) {
-    if let Ok(Ok(child)) = pidfd::open(pid).map(readiness::readable) {
-        // If it cannot be polled, the wait that follows takes as long.
-        let _ = child.readable().await;
-    }
-}
-
-fn how(status: ExitStatus) -> End {
-    match (status.code(), status.signal()) {
-        (Some(code), _) => End::Exit(u8::try_from(code & 0xff).unwrap_or(u8::MAX)),
-        (None, Some(signal)) => End::Signal(signal),
-        (None, None) => End::Lost { reason: format!("it ended in a way that nobody knows: {status}") },
     }
 }
 
@@ -230,11 +142,6 @@ pub const PROGRAM_VERB: &str = "job-program";
 
 /// After the program's end, for what it has left in its pipes.
 const DRAIN_MAX: Duration = Duration::from_millis(500);
-
-/// Between SIGTERM and SIGKILL for a program whose time is over.
-pub const GRACE: Duration = Duration::from_secs(10);
-
-const GROUP_LOOK: Duration = Duration::from_millis(20);
 
 const TELL_MAX: Duration = Duration::from_secs(1);
 

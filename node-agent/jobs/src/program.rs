@@ -14,6 +14,8 @@ use std::process::Command;
 
 use cluster::queue::End;
 use machine::exit::{ExitCode, Failure};
+use machine::mark::Mark;
+use machine::proc;
 use migration::sys::fds;
 use rustix::fs::Mode;
 use transport::wire;
@@ -70,6 +72,10 @@ fn prepare(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
     rustix::process::umask(Mode::from_raw_mode(launch.setting.umask & 0o777));
     for limit in &launch.setting.limits {
         limits::set(limit).map_err(failed(&format!("cannot set resource limit {}", limit.resource)))?;
+    }
+    if let Some(own) = proc::process(std::process::id()) {
+        // Without the mark, descendants are still found below the job's parent.
+        let _ = Mark::new(own.pid, own.start_ticks).apply();
     }
     become_owner(&launch)
         .map_err(failed(&format!("cannot become uid {}, gid {}", launch.owner.uid, launch.owner.gid)))?;

@@ -7,7 +7,7 @@
 //! | `launch` | the agent, before it [asks for the task](super::step) | what to start |
 //! | `lock` | | its holder alone may start the program or say that it never will |
 //! | `program` | the parent, before the program's first instruction | its pid |
-//! | `unwanted` | the agent, before it ends the program | nothing of it shall be left |
+//! | `unwanted` | the agent, before it ends the program | nothing of it shall be left; empty, or the end to record |
 //! | `status` | the parent; the agent for a dead parent | how it ended |
 //! | `stdout.N`, `stderr.N` | the parent | [output](super::output) |
 //!
@@ -44,6 +44,17 @@ pub struct Status {
     pub end: End,
     /// Output that could not be kept.
     pub dropped_bytes: u64,
+    /// Whether descendants of the program were still running at that time.
+    #[serde(default)]
+    pub has_leftovers: bool,
+}
+
+impl Status {
+    /// Returns the status of an attempt that dropped no output and left no process.
+    #[must_use]
+    pub fn plain(end: End) -> Status {
+        Status { end, dropped_bytes: 0, has_leftovers: false }
+    }
 }
 
 /// How an attempt is.
@@ -233,12 +244,26 @@ impl Record {
         self.write(STATUS, status)
     }
 
-    /// Tells the parent that the program is being ended, with all that it has started in its group.
+    /// Tells the parent that the program is being ended, with all its descendants.
     ///
     /// # Errors
     /// When the disk does not take it.
     pub fn set_unwanted(&self) -> io::Result<()> {
-        File::create(self.dir.join(UNWANTED)).map(drop)
+        File::options().create(true).append(true).open(self.dir.join(UNWANTED)).map(drop)
+    }
+
+    /// Like [`Record::set_unwanted`], and makes the parent record `end` instead of the program's status.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn impose_end(&self, end: &End) -> io::Result<()> {
+        self.write(UNWANTED, end)
+    }
+
+    /// Returns the end that was passed to [`Record::impose_end`], if any.
+    #[must_use]
+    pub fn imposed_end(&self) -> Option<End> {
+        self.read(UNWANTED).ok().flatten()
     }
 
     /// Whether somebody said so.

@@ -6,6 +6,10 @@ use cluster::queue::{Home, Spec};
 use machine::proc::mib;
 use transport::NodeId;
 
+mod cores;
+
+pub use cores::{Program, charge_running};
+
 /// What a node has, as it was told last.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Size {
@@ -50,6 +54,10 @@ pub struct Room {
     pub memory_promised_bytes: u64,
     /// Tasks whose home it is.
     pub tasks: usize,
+    /// Programs whose tasks were seen to be unable to leave this node.
+    pub immobile: Vec<Program>,
+    /// Cores reserved by the running tasks of those programs.
+    pub immobile_cores: i64,
 }
 
 impl Room {
@@ -72,6 +80,8 @@ impl Room {
             memory_used_bytes,
             memory_promised_bytes: 0,
             tasks: 0,
+            immobile: Vec::new(),
+            immobile_cores: 0,
         }
     }
 
@@ -79,6 +89,11 @@ impl Room {
     fn takes(&self, spec: &Spec) -> bool {
         let is_open = !self.is_closed || matches!(&spec.home, Home::Node(name) if *name == self.name);
         is_open && self.keeps(spec)
+    }
+
+    /// Returns whether the task would fit here if no other ran.
+    fn could_run(&self, spec: &Spec) -> bool {
+        self.takes(spec) && self.cores >= spec.cpus
     }
 
     /// Whether those that have begun here may stay.
@@ -104,27 +119,26 @@ pub fn usual_home(spec: &Spec, here: &Room) -> Home {
 
 /// Chooses the home of a task and takes the room that it needs, or says why it has to wait.
 ///
-/// A task is started at its home and moves from there, so cores are counted over all nodes where it may be, and memory
-/// at its home. Work that homing did not start takes no core here: it shares them fairly, and moves spread the load.
+/// A task starts at its home and migrates from there, so its cores must be free on one of the nodes where it may be, and its
+/// memory at its home. Work that homing did not start takes no core here: it shares them fairly, and moves spread the load.
 ///
 /// # Errors
 /// What it waits for.
 pub fn take(spec: &Spec, rooms: &mut [Room]) -> Result<NodeId, String> {
     let home = find(spec, rooms)?;
-    take_at(home, spec, rooms);
+    cores::charge(home, spec, rooms);
     Ok(home)
 }
 
 /// Whether a task that finds no room lacks nothing but cores that others have.
 #[must_use]
 pub fn waits_for_cores(spec: &Spec, rooms: &[Room]) -> bool {
-    let cores: u64 = rooms.iter().filter(|room| room.takes(spec)).map(|room| u64::from(room.cores)).sum();
-    home(spec, rooms).is_ok() && cores >= u64::from(spec.cpus)
+    home(spec, rooms).is_ok() && rooms.iter().any(|room| room.could_run(spec))
 }
 
 /// Keeps the cores where a task may be for it: those who come after it and need fewer would have each as soon as it is free.
 pub fn keep(spec: &Spec, rooms: &mut [Room]) {
-    let kept = rooms.iter_mut().filter(|room| room.takes(spec));
+    let kept = rooms.iter_mut().filter(|room| room.could_run(spec));
     kept.for_each(|room| room.cores_free = room.cores_free.min(0));
 }
 
@@ -133,32 +147,9 @@ pub fn keep(spec: &Spec, rooms: &mut [Room]) {
 /// # Errors
 /// What it waits for.
 pub fn find(spec: &Spec, rooms: &[Room]) -> Result<NodeId, String> {
-    let allowed = |room: &&Room| room.takes(spec);
-    let free: i64 = rooms.iter().filter(allowed).map(|room| room.cores_free.max(0)).sum();
-    let cores: u64 = rooms.iter().filter(allowed).map(|room| u64::from(room.cores)).sum();
     let home = home(spec, rooms)?;
-    if free < i64::from(spec.cpus) {
-        return Err(format!("{} of {cores} cores are free, it needs {}", free.max(0), spec.cpus));
-    }
+    cores::check(spec, rooms)?;
     Ok(home)
-}
-
-/// Takes the room of a task whose home is chosen: where that has none left, it will move to where there is some.
-pub fn take_at(home: NodeId, spec: &Spec, rooms: &mut [Room]) {
-    let needed = i64::from(spec.cpus);
-    let Some(at_home) = rooms.iter().position(|room| room.id == home) else { return };
-    let elsewhere = || {
-        let roomy =
-            rooms.iter().enumerate().filter(|(_, room)| room.takes(spec) && room.cores_free >= needed);
-        roomy.max_by_key(|(_, room)| room.cores_free).map(|(index, _)| index)
-    };
-    // What runs at a home that does not answer takes nothing from the others.
-    let stays = !rooms[at_home].answers || rooms[at_home].keeps(spec) && rooms[at_home].cores_free >= needed;
-    let chosen = if stays { at_home } else { elsewhere().unwrap_or(at_home) };
-    rooms[chosen].cores_free -= needed;
-    rooms[at_home].memory_promised_bytes =
-        rooms[at_home].memory_promised_bytes.saturating_add(spec.memory_bytes);
-    rooms[at_home].tasks += 1;
 }
 
 /// Why no node could ever run a task: one reason each. Empty if one could, or if there is one of which nothing is known.
@@ -195,11 +186,12 @@ fn home(spec: &Spec, rooms: &[Room]) -> Result<NodeId, String> {
             }
             if !has_memory(home) {
                 return Err(format!(
-                    "{} are free at {name}, it needs {}",
+                    "{} are free at {name}, it needs {}; with --home any it could start at another node",
                     mib(home.memory_free_bytes()),
                     mib(spec.memory_bytes)
                 ));
             }
+            home.check_immobile(spec)?;
             Ok(home.id)
         }
         Home::Any => {
@@ -208,9 +200,12 @@ fn home(spec: &Spec, rooms: &[Room]) -> Result<NodeId, String> {
             let roomy = || large().filter(|room| has_memory(room));
             // Free memory is no measure here: every node has another view of it, and each must find the same home.
             let best = roomy()
-                .filter(|room| !room.disk_fails)
+                .filter(|room| !room.disk_fails && room.check_immobile(spec).is_ok())
                 .max_by_key(|room| (room.cores_free, Reverse(room.id)));
             best.map(|room| room.id).ok_or_else(|| {
+                if roomy().any(|room| !room.disk_fails) {
+                    return "all nodes with room for it are busy with tasks that cannot leave them".into();
+                }
                 if roomy().next().is_some() {
                     return "the disks of all nodes with room for it are full or fail".into();
                 }

@@ -1,80 +1,53 @@
 //! Signals to a job, with the rights of its owner.
 //!
-//! Its group also holds what has become somebody else's since it was started, as `sudo` and `su` make it, and its owner may
-//! not signal that. The agent may, so it has to look. Who has all rights over a group signals it at one stroke, in which
-//! nobody that is just being started is missed.
+//! The tree can contain processes of other users, started through `sudo` or `su`. The owner may not signal those although
+//! the agent could, so the agent applies the kernel's rule itself.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fs;
-use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
-use machine::proc::{self, Process};
-use migration::sys::{Errno, pidfd};
+use machine::proc::Process;
 use rustix::process::Signal;
 
 use crate::parent::PROGRAM_VERB;
 use crate::record::Started;
+use crate::tree;
 
-/// Process groups with their members.
-pub type Groups = HashMap<u32, Vec<u32>>;
-
-/// Those of this pid namespace: a fraction of what it costs to read all about each process.
-#[must_use]
-pub fn groups() -> Groups {
-    let mut groups = Groups::new();
-    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-        // The third number behind the name, which may hold any character.
-        let group = proc::stat(pid)
-            .and_then(|stat| stat.rsplit(')').next()?.split_whitespace().nth(2)?.parse::<u32>().ok());
-        if let Some(group) = group {
-            groups.entry(group).or_default().push(pid);
-        }
-    }
-    groups
-}
-
-/// Sends a signal to what a program has in its group, as far as the user `by` may do that. The caller knows that the
-/// program's pid is still its own.
+/// Sends a signal to each process of an attempt that the user `by` may signal.
 ///
 /// # Errors
-/// When he may signal nothing of it, or the kernel refuses.
-pub fn send(started: &Started, signal: Signal, by: u32, groups: &Groups) -> Result<(), String> {
-    // Within a session everybody may have others go on, and a job is one.
-    if by == 0 || signal == Signal::CONT {
-        started.signal(signal);
-        return Ok(());
-    }
-    let members = |groups: &Groups| -> Vec<Process> {
-        let pids = groups.get(&started.pid).map_or(&[][..], Vec::as_slice);
-        // Before its first instruction it has no group yet.
-        let pids = pids.iter().copied().chain([started.pid]).collect::<HashSet<u32>>();
-        pids.into_iter().filter_map(proc::process).filter(|process| !process.zombie).collect()
+/// If the user may signal none of them, or the kernel refuses.
+pub fn send(started: &Started, signal: Signal, by: u32) -> Result<(), String> {
+    // kill(2) allows SIGCONT within a session, and the program's group is in its session.
+    let is_allowed = |process: &Process| {
+        by == 0 || signal == Signal::CONT && process.group == started.pid || may_signal(by, process)
     };
-    let mut found = members(groups);
-    if found.iter().all(|process| may_signal(by, process)) {
-        started.signal(signal);
-        return Ok(());
-    }
-    let mut signalled = HashSet::new();
-    loop {
-        let mut fresh = found.iter().filter(|process| may_signal(by, process)).peekable();
-        if fresh.peek().is_none() && signalled.is_empty() {
+    let mut found = tree::processes(started);
+    let sent = if found.iter().all(is_allowed) {
+        tree::signal_all(started, &found, signal)
+    } else {
+        found.retain(is_allowed);
+        if found.is_empty() {
             return Err("all that runs of it belongs to somebody else by now".into());
         }
-        let before = signalled.len();
-        for process in fresh {
-            if signalled.insert((process.pid, process.start_ticks)) {
-                send_to(process, signal).map_err(|error| format!("process {}: {error}", process.pid))?;
-            }
+        found.iter().try_for_each(|process| tree::signal_one(process, signal))
+    };
+    sent.map_err(|error| error.to_string())?;
+    // A process that was forked meanwhile must not escape these two. After any other signal it may be a handler's cleanup.
+    let rounds = if [Signal::KILL, Signal::STOP].contains(&signal) { ROUNDS_MAX } else { 0 };
+    let mut signalled: HashSet<_> = found.iter().map(|process| (process.pid, process.start_ticks)).collect();
+    for _ in 0..rounds {
+        let mut new = tree::processes(started);
+        new.retain(|process| is_allowed(process) && signalled.insert((process.pid, process.start_ticks)));
+        if new.is_empty() {
+            break;
         }
-        if signalled.len() == before {
-            return Ok(());
-        }
-        // Those that were started meanwhile.
-        found = members(&self::groups());
+        new.iter()
+            .try_for_each(|process| tree::signal_one(process, signal))
+            .map_err(|error| error.to_string())?;
     }
+    Ok(())
 }
 
 /// The rule of kill(2) for who has no capabilities: the real or the saved user has to be his own.
@@ -104,22 +77,15 @@ fn is_in_namespace_of(by: u32, pid: u32) -> bool {
     inner != map("self") && inner.lines().any(holds)
 }
 
-fn send_to(process: &Process, signal: Signal) -> Result<(), Errno> {
-    let sent = pidfd::open(process.pid).and_then(|target| {
-        let is_it = proc::lives(process.pid, process.start_ticks);
-        if is_it { pidfd::send_signal(target.as_fd(), signal.as_raw()) } else { Ok(()) }
-    });
-    match sent {
-        // It has ended by itself.
-        Err(Errno(libc::ESRCH)) => Ok(()),
-        sent => sent,
-    }
-}
+/// Bounds the time that a fork bomb can take from the agent.
+const ROUNDS_MAX: usize = 4;
 
 #[cfg(test)]
 mod tests {
     use std::os::unix::process::CommandExt;
     use std::process::{Child, Command};
+
+    use machine::proc;
 
     use super::*;
 
@@ -135,15 +101,14 @@ mod tests {
         let group = i32::try_from(own.id()).unwrap();
         let (mut others, mut second) = (sleeper(0, group), sleeper(ANA, group));
         let started = Started::of(&proc::process(own.id()).unwrap());
-        let groups = groups();
-        assert_eq!(groups[&own.id()].len(), 3);
-        assert!(send(&started, Signal::TERM, 7, &groups).unwrap_err().contains("somebody else"));
-        send(&started, Signal::TERM, ANA, &groups).unwrap();
+        assert_eq!(tree::pids(&started).len(), 3);
+        assert!(send(&started, Signal::TERM, 7).unwrap_err().contains("somebody else"));
+        send(&started, Signal::TERM, ANA).unwrap();
         for child in [&mut own, &mut second] {
             assert!(!child.wait().unwrap().success());
         }
         assert!(others.try_wait().unwrap().is_none(), "it is root's");
-        assert!(started.signal_group(Signal::KILL));
+        others.kill().unwrap();
         others.wait().unwrap();
     }
 }

@@ -12,16 +12,15 @@ use cluster::{Handle, ProposeError, Refused};
 use machine::exit::{ExitCode, Failure, chain};
 use machine::proc::{self, unix_ms};
 use rustix::io::Errno;
-use rustix::process::Signal;
 use tokio::process::{Child, Command as Process};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use transport::NodeId;
 
 use crate::launch::{Launch, not_started};
-use crate::parent::{GRACE, PARENT_VERB};
-use crate::propose;
+use crate::parent::PARENT_VERB;
 use crate::record::{Look, Record, Started, Status};
 use crate::step::{Agreed, Step, next};
+use crate::{propose, tree};
 
 /// All that it takes.
 #[derive(Debug)]
@@ -55,6 +54,8 @@ pub struct Tending {
 pub struct Tended {
     /// The program, if it runs.
     pub program: Option<Started>,
+    /// The program, if it has ended and some of its descendants go on.
+    pub leftovers: Option<Started>,
     /// Why it could not be done now; it is tried again.
     pub obstacle: Option<Obstacle>,
 }
@@ -90,15 +91,19 @@ impl Parent {
 impl Tending {
     /// Does what is to be done now. Returns the parent, too, if it was started: whoever has it waits for its end.
     pub async fn run(self) -> (Tended, Option<Parent>) {
-        let mut parent = None;
-        let tended = match self.tend(&mut parent).await {
-            Ok(program) => Tended { program, obstacle: None },
-            Err(obstacle) => Tended { program: None, obstacle: Some(obstacle) },
+        let (mut parent, mut leftovers) = (None, None);
+        let tended = match self.tend(&mut parent, &mut leftovers).await {
+            Ok(program) => Tended { program, leftovers, obstacle: None },
+            Err(obstacle) => Tended { program: None, leftovers, obstacle: Some(obstacle) },
         };
         (tended, parent)
     }
 
-    async fn tend(&self, parent: &mut Option<Parent>) -> Result<Option<Started>, Obstacle> {
+    async fn tend(
+        &self,
+        parent: &mut Option<Parent>,
+        leftovers: &mut Option<Started>,
+    ) -> Result<Option<Started>, Obstacle> {
         let agreed = match self.agreed {
             Some(agreed) => agreed,
             None if self.take().await? => Agreed::Runs { told: false },
@@ -128,14 +133,12 @@ impl Tending {
                 }
                 Step::Stop => {
                     let Look::Alive(Some(started)) = look else { return Ok(None) };
-                    if let Err(error) = self.record.set_unwanted() {
-                        tracing::warn!("job {}: what it has started may go on: {error}", self.task);
-                    }
-                    stop(&started).await;
+                    stop(&self.record, &started).await;
                     return Ok(None);
                 }
                 Step::WriteDown(end) => self.write_down(look, end).await?,
                 Step::TellEnd(end) => {
+                    *leftovers = self.settle_leftovers(&look, agreed).await?;
                     let (task, attempt, node) = (self.task, self.attempt, self.node);
                     self.tell(Command::Ended { task, attempt, node, end, at_unix_ms: unix_ms() }).await?;
                     return Ok(None);
@@ -146,6 +149,23 @@ impl Tending {
                 }
             }
         }
+    }
+
+    /// Ends the processes that outlive the program if the task is cancelled or will run again. Returns the program if they
+    /// may go on.
+    async fn settle_leftovers(&self, look: &Look, agreed: Agreed) -> Result<Option<Started>, Obstacle> {
+        let Look::Ended(Status { end, has_leftovers: true, .. }) = look else { return Ok(None) };
+        let record = self.record.clone();
+        let Some(started) = on_disk("read its record", move || record.started()).await? else {
+            return Ok(None);
+        };
+        let is_tried_again =
+            self.job.touched(self.task.index).is_some_and(|task| self.job.is_tried_again(task, end));
+        if agreed == Agreed::Unwanted || is_tried_again {
+            stop(&self.record, &started).await;
+            return Ok(None);
+        }
+        Ok(Some(started))
     }
 
     /// Prepares the record and asks the queue for the task; false if somebody else has it.
@@ -195,9 +215,9 @@ impl Tending {
         // Whoever holds the lock has its say.
         let Look::Alone(started, lock) = look else { return Ok(()) };
         if let Some(started) = &started {
-            gone(started).await;
+            tree::kill_after(started, Duration::ZERO).await;
         }
-        let (record, status) = (self.record.clone(), Status { end, dropped_bytes: 0 });
+        let (record, status) = (self.record.clone(), Status::plain(end));
         on_disk("write down how it ended", move || record.write_status(&lock, &status)).await
     }
 
@@ -214,31 +234,12 @@ impl Tending {
     }
 }
 
-/// Ends a program that is not wanted any more.
-async fn stop(started: &Started) {
-    signal(started, Signal::TERM);
-    let deadline = Instant::now() + GRACE;
-    while started.process().is_some() {
-        if Instant::now() > deadline {
-            return gone(started).await;
-        }
-        sleep(END_LOOK).await;
+/// Ends the process tree of an attempt. The parent completes this if the caller dies meanwhile.
+pub async fn stop(record: &Record, started: &Started) {
+    if let Err(error) = record.set_unwanted() {
+        tracing::warn!(%error, "{}: cannot notify the job's parent", record.dir().display());
     }
-}
-
-/// Sends a signal to a program, unless it has ended.
-fn signal(started: &Started, signal: Signal) {
-    if started.process().is_some() {
-        started.signal(signal);
-    }
-}
-
-/// Kills a program until it is gone: one that has just been told to begin has no group yet that a signal would reach.
-async fn gone(started: &Started) {
-    while started.process().is_some() {
-        signal(started, Signal::KILL);
-        sleep(END_LOOK).await;
-    }
+    tree::end(started).await;
 }
 
 /// Does what may wait for the disk.
@@ -264,8 +265,6 @@ fn is_of_disk(error: &io::Error) -> bool {
 
 /// What a parent has to say for itself.
 const LOG: &str = "parent.log";
-
-const END_LOOK: Duration = Duration::from_millis(20);
 
 /// After a parent that has failed.
 const START_AGAIN: Duration = Duration::from_secs(1);

@@ -283,6 +283,9 @@ pub const CAME_HOME_FILE: &str = "came-home";
 /// Beside a guest warden's socket, a file that says that it has ended since home has not answered it.
 pub const UNHEARD_FILE: &str = "unheard";
 
+/// Beside a guest warden's socket, the CPU time of its family. It outlives the warden until an agent has read it.
+pub const CPU_TIME_FILE: &str = "cpu-time";
+
 /// The lease of a family that is away, in seconds, unless something else is asked for.
 pub const LEASE_S: u32 = 120;
 

@@ -11,5 +11,7 @@ mod fuzz;
 pub mod group;
 pub mod hurry;
 pub mod interface;
+pub mod losses;
+pub mod mark;
 pub mod proc;
 pub mod sockets;

@@ -11,8 +11,10 @@ use migration::sys::clock;
 use rustix::time::{ClockId, clock_gettime};
 
 mod accounts;
+mod memory;
 
 pub use accounts::{groups_here, home_directory, is_in_group, user_id, user_name, user_names};
+pub use memory::Memory;
 
 /// A process at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,12 +35,18 @@ pub struct Process {
     pub capable: bool,
     /// Processor time used so far, in clock ticks.
     pub cpu_ticks: u64,
+    /// CPU time of the children that it has waited for, in clock ticks.
+    pub children_cpu_ticks: u64,
     /// Threads.
     pub threads: u32,
     /// Start time in clock ticks since boot.
     pub start_ticks: u64,
     /// Resident memory in bytes.
     pub rss_bytes: u64,
+    /// The part of the resident memory that is shared memory, in bytes.
+    pub shmem_bytes: u64,
+    /// The process that traces it; 0 if none does.
+    pub tracer: u32,
     /// True between its death and its parent's `wait`.
     pub zombie: bool,
     /// Kernel threads have no memory of their own and never move.
@@ -127,11 +135,25 @@ pub fn lives(pid: u32, start_ticks: u64) -> bool {
     !is_dead && fields.nth(18).and_then(|ticks| ticks.parse().ok()) == Some(start_ticks)
 }
 
+/// Returns the parent and the start time of a process. Cheaper than [`process`].
+#[must_use]
+pub fn parent_and_start(pid: u32) -> Option<(u32, u64)> {
+    let stat = stat(pid)?;
+    let mut fields = stat.rsplit(')').next()?.split_whitespace();
+    Some((fields.nth(1)?.parse().ok()?, fields.nth(17)?.parse().ok()?))
+}
+
 /// How long ago a process started, by its start time in clock ticks since boot.
 #[must_use]
 pub fn age(start_ticks: u64) -> Option<Duration> {
     let now = Duration::from_nanos(u64::try_from(clock::boottime_ns().ok()?).ok()?);
     now.checked_sub(Duration::from_millis(start_ticks.checked_mul(1000 / TICKS_PER_S)?))
+}
+
+/// Returns the current time in the unit of [`Process::start_ticks`].
+#[must_use]
+pub fn now_ticks() -> u64 {
+    clock::boottime_ns().map_or(0, |ns| ns.unsigned_abs() / (1_000_000_000 / TICKS_PER_S))
 }
 
 /// What this thread has used so far: how busy others keep the machine does not matter.
@@ -187,9 +209,12 @@ pub(crate) fn parse(pid: u32, stat: &str, status: &str) -> Option<Process> {
         gids: ids("Gid:")?,
         capable: line("CapPrm:").is_none_or(|set| set.trim().bytes().any(|digit| digit != b'0')),
         cpu_ticks: number(11)?.saturating_add(number(12)?),
+        children_cpu_ticks: number(13)?.saturating_add(number(14)?),
         threads: u32::try_from(number(17)?).ok()?,
         start_ticks: number(19)?,
         rss_bytes: field(status, "VmRSS:").map_or(0, |kib| kib.saturating_mul(1024)),
+        shmem_bytes: field(status, "RssShmem:").map_or(0, |kib| kib.saturating_mul(1024)),
+        tracer: field(status, "TracerPid:").and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0),
         zombie: state == "Z" || state == "X",
         kernel: !status.contains("\nVmSize:") && state != "Z" && state != "X",
     })

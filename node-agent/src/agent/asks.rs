@@ -14,6 +14,13 @@ use crate::api::{Request, Response};
 
 impl Agent {
     pub(super) fn on_asked(&mut self, caller: Caller, request: Request, reply: Reply) {
+        // The process that is asked about may have been started a moment ago.
+        if matches!(
+            request,
+            Request::View { .. } | Request::Move(_) | Request::Why { .. } | Request::Pin { .. }
+        ) {
+            self.programs.find_descendants();
+        }
         let response = match request {
             Request::Move(request) => return self.begin_move(caller, &request, reply),
             Request::Job(request) => {
@@ -28,11 +35,11 @@ impl Agent {
                 Err(failure) => Err(failure),
             },
             Request::View { all } => Ok(Response::View(Box::new(self.view(caller, all)))),
-            Request::Register => self.register(caller),
+            Request::Register { alone } => self.register(caller, alone),
             Request::Confine(profile) => {
                 let process = self.find(caller.pid.unwrap_or_default(), caller);
                 let confined = process.and_then(|process| self.programs.confine(&process, profile));
-                confined.map(|()| Response::Registered)
+                confined.map(|()| Response::Agreed)
             }
             Request::Events { after } => {
                 let (events, next) = self.log.after(after);
@@ -175,7 +182,7 @@ impl Agent {
         Ok(why::Question::new(&self.programs, &self.peers, &process, wanted, gains))
     }
 
-    fn register(&mut self, caller: Caller) -> Result<Response, Failure> {
+    fn register(&mut self, caller: Caller, is_alone: bool) -> Result<Response, Failure> {
         let what = format!("cannot register at {}", self.node.me.name);
         let Some(pid) = caller.pid else {
             let why = "you run in a pid namespace that this agent does not see, or are not the one who has connected";
@@ -184,11 +191,10 @@ impl Agent {
             );
         };
         let process = self.find(pid, caller)?;
-        self.programs.care.take(&process);
-        Ok(Response::Registered)
+        Ok(Response::Registered { mark: self.programs.start_run(&process, is_alone) })
     }
 
-    /// Leaves a process where it is, or no longer.
+    /// Pins or unpins the run of a process.
     fn pin(&mut self, caller: Caller, pid: u32, stays: bool) -> Result<Response, Failure> {
         let process = self.find(pid, caller)?;
         let first = self.programs.first_of(&process);
@@ -196,7 +202,8 @@ impl Agent {
             // Nobody else moves by itself.
             self.programs.care.take(&process);
         }
-        self.programs.pin(&self.programs.own_process(first), stays);
+        self.programs.pin_run(&self.programs.own_process(first), stays);
+        self.update_splitting();
         Ok(Response::Pinned { at: self.programs.residence(pid) })
     }
 }

@@ -58,6 +58,8 @@ pub(super) enum Event {
     Partners { socket: PathBuf, round_trips_per_s: Vec<(String, f64)> },
     /// A warden's process is no more.
     WardenEnded { socket: PathBuf, pid: u32 },
+    /// These processes share this many bytes with others, which their migration will copy.
+    Copies(Vec<(u32, u64)>),
     /// Something happened to a move.
     Move { ticket: u64, event: mover::Event },
     /// Something about loads, and about who moves by them.
@@ -69,7 +71,7 @@ pub(super) enum Event {
     /// This node's key was certified anew, or not for this reason.
     Certified(Result<Signed, String>),
     /// A task of this node was tended.
-    JobTended { task: TaskId, tended: Tended },
+    JobTended { task: TaskId, attempt: u32, tended: Tended },
     /// A task of this node has begun or ended.
     JobNews { task: TaskId },
     /// The agent is told to stop.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use machine::exit::Failure;
-use machine::proc::{Process, unix_ms};
+use machine::proc::{Process, unix_ms, user_name};
 use policy::balance::NodeNumber;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
@@ -34,10 +34,12 @@ use report::Reporter;
 
 mod access;
 mod asks;
+mod background;
 pub mod balance;
 mod consensus;
 mod conversation;
 mod credentials;
+mod details;
 mod error;
 mod event;
 mod flows;
@@ -139,6 +141,9 @@ impl Agent {
             Event::Second => self.on_second(),
             Event::Due => {
                 self.tick_moves();
+                if self.balancer.is_due_to_look(self.started.elapsed()) {
+                    self.programs.survey();
+                }
                 self.balance(Balancer::tick);
                 let dead = self.peers.ping(self.started.elapsed());
                 self.lose_sight(dead);
@@ -164,6 +169,9 @@ impl Agent {
             }
             Event::WardenAnswered { socket, status } => self.on_warden_answered(&socket, status),
             Event::WardenEnded { socket, pid } => self.on_warden_ended(&socket, pid),
+            Event::Copies(copies) => {
+                copies.into_iter().for_each(|(pid, bytes)| self.programs.care.note_copied(pid, bytes));
+            }
             Event::Move { ticket, event } => self.on_move(ticket, event),
             Event::Balance(news) => self.balance(|balancer, context| balancer.hear(context, news)),
             Event::Watch(datagram) => {
@@ -175,14 +183,20 @@ impl Agent {
                 let notice = self.credentials.on_certified(answer);
                 self.tell(notice);
             }
-            Event::JobTended { task, tended } => self.on_job_tended(task, tended),
+            Event::JobTended { task, attempt, tended } => self.on_job_tended(task, attempt, tended),
             Event::JobNews { task } => self.ask_jobs(|jobs, context| jobs.on_news(context, task)),
             Event::Stop | Event::Copied(_) => {}
         }
     }
 
     fn on_second(&mut self) {
-        self.programs.care.look();
+        for uid in self.programs.poll() {
+            let (user, limit) = (user_name(uid), programs::care::PER_USER_MAX);
+            let text = format!(
+                "no more processes of {user} can be managed (at most {limit} per user): further ones stay at home"
+            );
+            self.tell([(EventLevel::Warning, text)]);
+        }
         let dead = self.peers.watch_members();
         self.lose_sight(dead);
         self.look_after_address();
@@ -196,20 +210,27 @@ impl Agent {
         self.balance(Balancer::remember_drain);
         confined::forget_ended(&self.programs.nursery.dir);
         self.ask_wardens();
+        self.update_splitting();
         self.look_after_ports();
         let closed = self.balance(|balancer, context| balancer.closed(context));
         let (disk_fails, events) = (self.disk_fails(), self.log.own());
-        let report = self.reporter.look(&mut self.programs, &self.moves, closed, disk_fails, events);
+        let mut report = self.reporter.look(&mut self.programs, &self.moves, closed, disk_fails, events);
+        self.balancer.apply_capacity(&mut report.sample);
         remember(&mut self.reporter.load_history, report.sample.cpu_percent);
         let told = report.clone().bounded();
         self.reporter.report = report;
         self.ask_jobs(Jobs::tend_again);
-        for connection in self.peers.next_in_turn() {
-            let report = told.clone();
+        self.account_jobs();
+        let details = self.own_details();
+        for (id, connection) in self.peers.next_in_turn() {
+            let (report, details) = (told.clone(), self.details_for(id, &details));
             tokio::spawn(async move {
                 // An agent that does not even take in a report is dead or cut off: its successor is to be dialled.
                 if peers::ask(&connection, &PeerRequest::Report(Box::new(report))).await.is_err() {
                     connection.close(CODE_DONE, "no answer to a report");
+                } else if let Some(details) = details {
+                    // The next second makes up for lost details.
+                    let _ = peers::ask(&connection, &PeerRequest::Details(Box::new(details))).await;
                 }
             });
         }

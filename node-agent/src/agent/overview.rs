@@ -55,6 +55,7 @@ impl Agent {
             }
         }
         self.programs.add_confined(&mut view);
+        self.add_lineage(&mut view, caller);
         if all {
             self.add_uncared(&mut view, caller);
         }

@@ -10,6 +10,7 @@ use tui::model::{Closed, Flow, LoggedEvent, MoveInProgress, Process};
 use wardens::control::{Accept, Offer};
 
 use super::balance::talk::{Room, RoomAnswer, Wish};
+pub use super::details::{Details, Stay, TaskUsage, TreeNode};
 use super::flows::Held;
 use super::peers::passage::Echo;
 use crate::members::Member;
@@ -82,6 +83,18 @@ pub enum PeerRequest {
     Ends,
     /// Which of them have direct ways? Answered by `LentEnds`; only for those who tell that they know it.
     LentEnds,
+    /// More of what is going on at my node; answered by `Noted`. Only for nodes that manage process trees.
+    Details(Box<Details>),
+    /// End what the finished tasks of a job have left running at your node; answered by `LeftoversEnded`. Only for nodes that
+    /// manage process trees.
+    EndLeftovers {
+        /// The job.
+        job: u64,
+        /// Only this task.
+        index: Option<u32>,
+        /// The user who asks.
+        by: u32,
+    },
 }
 
 /// What the other answers.
@@ -113,6 +126,8 @@ pub enum PeerResponse {
     Ends(Vec<Held>),
     /// To `LentEnds`: their inodes.
     LentEnds(Vec<u64>),
+    /// To `EndLeftovers`: whether there were any, or why they were not ended.
+    LeftoversEnded(Result<bool, String>),
 }
 
 /// An agent introduces itself.

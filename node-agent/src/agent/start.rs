@@ -33,6 +33,7 @@ use super::nursery::Nursery;
 use super::peers::Peers;
 use super::programs::Programs;
 use super::programs::care::Care;
+use super::programs::runs::Runs;
 use super::protocol::Machine;
 use super::report::Reporter;
 use super::{Agent, AgentError, Event, local};
@@ -169,7 +170,11 @@ pub(super) fn prepare(
         credentials: Credentials::new(identity, admitter, &me, dirs.identity(), events.clone()),
         consensus: Consensus::new(part),
         peers: Peers::new(&me, members, swim),
-        programs: Programs::new(nursery, Care::load(dirs.run.join("care.json"))?),
+        programs: Programs::new(
+            nursery,
+            Care::load(dirs.run.join("care.json"))?,
+            Runs::load(dirs.run.join("runs.json"))?,
+        ),
         balancer: Balancer::new(me.id, options.balancing.clone(), &dirs),
         moves: Moves::default(),
         jobs,

@@ -71,7 +71,7 @@ impl Question {
             command: process.comm.clone(),
             home,
             holds,
-            pinned: programs.care.get(pid).is_some_and(|cared| cared.pinned),
+            pinned: programs.is_process_pinned(pid),
             nodes: Vec::new(),
             confined: programs.bounds(pid).map(|bounds| bounds.to_string()),
             refused_calls: Vec::new(),

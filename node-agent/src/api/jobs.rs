@@ -79,6 +79,8 @@ pub struct NewJob {
     pub spec: Spec,
     /// The user names no home.
     pub usual_home: bool,
+    /// Memory that all processes of a task may use together.
+    pub memory_limit_bytes: Option<u64>,
     /// What must have succeeded before.
     pub after: Vec<String>,
     /// What must be over before.
@@ -142,7 +144,7 @@ pub struct JobRow {
     pub state: String,
     /// Its home node, if it is chosen.
     pub home: Option<String>,
-    /// Where its body is, if it runs.
+    /// The node where most of its work is done, if it runs.
     pub at: Option<String>,
     /// Its pid at home, if it runs.
     pub pid: Option<u32>,
@@ -174,6 +176,16 @@ pub struct JobRow {
     pub started_unix_ms: Option<u64>,
     /// The same.
     pub ended_unix_ms: Option<u64>,
+    /// Memory that all processes of a task may use together.
+    pub memory_limit_bytes: Option<u64>,
+    /// Number of its processes.
+    pub processes: u32,
+    /// The nodes where they are, the busiest first.
+    pub nodes: Vec<String>,
+    /// CPU time of the tasks that have processes, across nodes.
+    pub cpu_time_ms: Option<u64>,
+    /// Memory that those tasks use, across nodes.
+    pub memory_used_bytes: Option<u64>,
 }
 
 /// Rows of one answer; they fit into a frame.

@@ -31,9 +31,11 @@ mod doctor;
 mod drain;
 mod flows;
 pub mod jobs;
+mod move_job;
 mod movement;
 mod output;
 pub mod port;
+mod process_tree;
 mod run;
 mod show;
 mod table;
@@ -77,7 +79,7 @@ fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
         Verb::Agent(args) => serve(&common, args),
         Verb::Run(args) => {
             let socket = common.agent_socket();
-            let registered = wait(&common, async { run::register(&socket, args.confine).await });
+            let registered = wait(&common, async { run::register(&socket, &args).await });
             registered.map_err(|failure| Failure { code: ExitCode::NotStarted, ..failure })?;
             Err(::jobs::start::become_program(&args.command, args.cpu_baseline))
         }

@@ -7,20 +7,13 @@ use machine::exit::{ExitCode, Failure};
 use wardens::control::MoveReport;
 
 use super::args::{Common, MoveArgs, WhyArgs};
-use super::{connect, jobs, print, print_json, table, talk, values};
+use super::{connect, move_job, print, print_json, table, talk};
 use crate::api::client::{Client, unexpected};
 use crate::api::{Gain, MoveRequest, Plan, Reason, Request, Response, Target, WhyReport};
 
 pub(super) async fn migrate(common: &Common, args: &MoveArgs) -> Result<(), Failure> {
     if args.job {
-        let mut client = connect(common).await?;
-        let job = values::job(&args.what).unwrap_or_default();
-        let mut failed = None;
-        for pid in jobs::pids(common, &mut client, &job).await? {
-            // One that has just ended keeps none of the others here.
-            failed = failed.or(migrate_one(common, &mut client, pid, args).await.err());
-        }
-        return failed.map_or(Ok(()), Err);
+        return move_job::migrate_job(common, args).await;
     }
     let pid = args.what.parse().map_err(|_| {
         let what = format!("cannot move {}", args.what);
@@ -30,7 +23,12 @@ pub(super) async fn migrate(common: &Common, args: &MoveArgs) -> Result<(), Fail
     migrate_one(common, &mut connect(common).await?, pid, args).await
 }
 
-async fn migrate_one(common: &Common, client: &mut Client, pid: u32, args: &MoveArgs) -> Result<(), Failure> {
+pub(super) async fn migrate_one(
+    common: &Common,
+    client: &mut Client,
+    pid: u32,
+    args: &MoveArgs,
+) -> Result<(), Failure> {
     let to = Target::parse(&args.to);
     let request = MoveRequest { pid, to, dry_run: args.dry_run, wait: !args.no_wait };
     let shows_progress = !common.quiet && std::io::stderr().is_terminal();

@@ -4,27 +4,31 @@
 use std::path::Path;
 
 use cluster::queue::TaskId;
-use ipc_home::confinement::Profile;
 use machine::exit::{ExitCode, Failure};
 
+use super::args::RunArgs;
 use crate::api::client::{Client, unexpected};
 use crate::api::jobs::JobRequest;
 use crate::api::{Request, Response};
 
-/// Takes this process into homing's care, and confines it if that is asked for.
+/// Starts a run with this process, and confines it if that is asked for.
 ///
 /// # Errors
 /// `NotStarted` with the reason if the agent cannot take it.
-pub(super) async fn register(socket: &Path, confine: Option<Profile>) -> Result<(), Failure> {
+pub(super) async fn register(socket: &Path, args: &RunArgs) -> Result<(), Failure> {
     let registered = async {
         let mut client = Client::connect(socket).await?;
-        for request in std::iter::once(Request::Register).chain(confine.map(Request::Confine)) {
-            match client.ask(&request, |_, _| {}).await? {
-                Response::Registered => {}
-                other => return Err(unexpected(&other)),
-            }
+        let mark = match client.ask(&Request::Register { alone: args.alone }, |_, _| {}).await? {
+            Response::Registered { mark } => mark,
+            other => return Err(unexpected(&other)),
+        };
+        // Without the mark, descendants are still found through their parents.
+        let _ = mark.apply();
+        let Some(profile) = args.confine else { return Ok(()) };
+        match client.ask(&Request::Confine(profile), |_, _| {}).await? {
+            Response::Agreed => Ok(()),
+            other => Err(unexpected(&other)),
         }
-        Ok(())
     };
     registered.await.map_err(|failure| Failure { code: ExitCode::NotStarted, ..failure })
 }

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use machine::exit::Failure;
 use time::{OffsetDateTime, UtcOffset};
-use tui::model::{Confined, LoggedEvent, Node, Process, ProcessState, View};
+use tui::model::{Confined, LoggedEvent, Node, ProcessState, View};
 
 use super::args::{Common, EventsArgs, PsArgs};
+use super::process_tree::{self, Row};
 use super::table::{self, Align, Column, Table, harmless};
 use super::{WATCH, colourful, connect, print, print_json, print_table, repeat, wait};
 use crate::api::client::{Client, unexpected};
@@ -61,11 +62,11 @@ pub(super) async fn view(client: &mut Client, all: bool) -> Result<View, Failure
 
 fn processes(view: &View, colourful: bool) -> String {
     let mut table = Table::new(PROCESS_COLUMNS);
-    view.processes.iter().for_each(|process| table.row(process_row(view, process)));
+    process_tree::rows(view).iter().for_each(|row| table.row(process_row(view, row)));
     table.render(colourful)
 }
 
-fn process_row(view: &View, process: &Process) -> Vec<String> {
+fn process_row(view: &View, &Row { process, lineage, depth }: &Row<'_>) -> Vec<String> {
     let move_under_way = view.moves.iter().find(|moving| moving.process == process.id());
     let at = match move_under_way {
         Some(moving) => format!(">{}", moving.to),
@@ -86,11 +87,13 @@ fn process_row(view: &View, process: &Process) -> Vec<String> {
     });
     let last_event = view.events.iter().rfind(|event| event.process.as_ref() == Some(&process.id()));
     let returned = last_event.and_then(|event| Some(event.text[event.text.find(CAME_HOME)?..].to_owned()));
-    let notes: Vec<String> = last_move.into_iter().chain(returned).chain(confined).collect();
+    let hold = lineage.and_then(|lineage| Some(format!("cannot migrate: {}", lineage.hold.as_ref()?)));
+    let notes: Vec<String> = last_move.into_iter().chain(returned).chain(confined).chain(hold).collect();
+    let indent = "  ".repeat(depth.min(DEPTH_SHOWN));
     let away = process.state != ProcessState::Home;
     vec![
         process.pid.to_string(),
-        process.command.chars().take(COMMAND_CHARS).collect(),
+        indent.chars().chain(process.command.chars()).take(COMMAND_CHARS).collect(),
         process.user.clone(),
         process.home.clone(),
         at,
@@ -100,6 +103,7 @@ fn process_row(view: &View, process: &Process) -> Vec<String> {
         process.rss_bytes.map_or("-".into(), table::bytes),
         if away { format!("{:.0}", process.calls_per_s) } else { "-".into() },
         if away { process.effects.to_string() } else { "-".into() },
+        lineage.and_then(|lineage| lineage.job.clone()).unwrap_or_else(|| "-".into()),
         notes.join("; "),
     ]
 }
@@ -137,6 +141,7 @@ const PROCESS_COLUMNS: &[Column] = &[
     ("RSS", Align::Right),
     ("CALLS/s", Align::Right),
     ("EFFECTS", Align::Right),
+    ("JOB", Align::Right),
     ("NOTE", Align::Left),
 ];
 
@@ -153,6 +158,9 @@ const NODE_COLUMNS: &[Column] = &[
 
 /// Characters of a command that fit into a table.
 const COMMAND_CHARS: usize = 40;
+
+/// Deeper processes are indented no further.
+const DEPTH_SHOWN: usize = 8;
 
 /// Between two questions of `events -f`.
 const FOLLOW: Duration = Duration::from_millis(250);

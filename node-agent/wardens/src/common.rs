@@ -205,7 +205,7 @@ pub(super) fn pending(fd: BorrowedFd<'_>) -> Pending {
 ///
 /// # Errors
 /// When it cannot be written.
-pub(super) fn write_whole(path: &Path, text: &str) -> io::Result<()> {
+pub(super) fn write_whole(path: &Path, text: impl AsRef<[u8]>) -> io::Result<()> {
     let mut draft = path.as_os_str().to_owned();
     draft.push(".new");
     std::fs::write(&draft, text).and_then(|()| std::fs::rename(&draft, path))

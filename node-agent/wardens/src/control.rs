@@ -205,6 +205,17 @@ pub struct ProcessStatus {
     pub threads: u32,
 }
 
+/// The content of a guest warden's [`CPU_TIME_FILE`](machine::config::CPU_TIME_FILE).
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct CpuTime {
+    /// The family's first process.
+    pub family: ProcessId,
+    /// The warden's own process.
+    pub warden: u32,
+    /// CPU time of all bodies that the warden has had.
+    pub cpu_ms: u64,
+}
+
 /// Which end of a family a warden keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WardenRole {

@@ -166,7 +166,9 @@ impl Job {
         task.last_end = None;
     }
 
-    fn is_tried_again(&self, task: &Task, end: &End) -> bool {
+    /// Returns whether another attempt follows if the current one ends this way.
+    #[must_use]
+    pub fn is_tried_again(&self, task: &Task, end: &End) -> bool {
         match end {
             _ if task.cancel.is_some() => false,
             End::Exit(0) | End::Cancelled { .. } => false,

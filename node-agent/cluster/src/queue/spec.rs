@@ -122,11 +122,31 @@ pub struct ResourceLimit {
     pub hard: Option<u64>,
 }
 
+/// The resource number under which a task's memory limit is stored. `Spec` is replicated and stored, so it cannot gain a
+/// field, and every release skips resource numbers that the kernel does not have.
+const TREE_MEMORY: u32 = 1 << 16;
+
 impl Spec {
     /// How many tasks the job has.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.array.map_or(1, |array| array.count())
+    }
+
+    /// Returns the memory that all processes of one task may use together, if that is limited.
+    #[must_use]
+    pub fn memory_limit_bytes(&self) -> Option<u64> {
+        self.setting.limits.iter().find(|limit| limit.resource == TREE_MEMORY)?.hard
+    }
+
+    /// Sets the limit that [`Spec::memory_limit_bytes`] returns.
+    pub fn limit_memory(&mut self, bytes: u64) {
+        self.setting.limits.retain(|limit| limit.resource != TREE_MEMORY);
+        self.setting.limits.push(ResourceLimit {
+            resource: TREE_MEMORY,
+            soft: Some(bytes),
+            hard: Some(bytes),
+        });
     }
 
     /// One that runs `command` in `dir` at `home` and asks for nothing else.
@@ -165,6 +185,9 @@ impl Spec {
         }
         if self.time_limit_ms == Some(0) {
             return Err("a time limit is more than nothing".into());
+        }
+        if self.memory_limit_bytes() == Some(0) {
+            return Err("a memory limit must be greater than 0".into());
         }
         if self.retries > RETRIES_MAX {
             return Err(format!("a job is tried again at most {RETRIES_MAX} times, not {}", self.retries));

@@ -2,17 +2,17 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use cluster::queue::End;
 use machine::exit::{ExitCode, Failure};
-use machine::proc;
+use machine::proc::{self, Process};
 use migration::sys::{fds, readiness};
 use tokio::net::unix::pipe::Receiver;
-use tokio::process::{Child, Command};
+use tokio::time::{Instant, timeout_at};
 
-use super::{Limit, PROGRAM_VERB};
+use super::PROGRAM_VERB;
 use crate::launch::{Launch, not_started};
 use crate::output::Stream;
 use crate::program;
@@ -20,17 +20,22 @@ use crate::record::{Lock, Record, Started};
 
 /// A program that has begun.
 pub(super) struct Program {
-    pub(super) child: Child,
     pub(super) started: Started,
     pub(super) outputs: [(Receiver, Stream); 2],
-    pub(super) limit: Limit,
+    /// When its time limit is over.
+    pub(super) ends_at: Option<Instant>,
 }
 
 /// Starts the process that becomes the program; what it is stands in the record before its first instruction.
 ///
 /// # Errors
 /// When there is no process for it now. Nothing has begun then, and the agent tries it again.
-pub(super) async fn start(record: &Record, lock: &Lock, launch: &Launch) -> io::Result<Result<Program, End>> {
+pub(super) async fn start(
+    record: &Record,
+    lock: &Lock,
+    launch: &Launch,
+    parent: &Process,
+) -> io::Result<Result<Program, End>> {
     let (ours, theirs) = fds::socket_pair()?;
     let mut command = Command::new("/proc/self/exe");
     command.arg(PROGRAM_VERB).arg(record.dir()).env_clear().current_dir("/");
@@ -38,25 +43,25 @@ pub(super) async fn start(record: &Record, lock: &Lock, launch: &Launch) -> io::
     let mut child = command.spawn()?;
     // Its copy of the program's end of the socket must go.
     drop(command);
-    let begun = begin(record, lock, launch, &child, ours).await;
+    let begun = begin(record, lock, launch, (parent, child.id()), ours).await;
     if begun.is_err() {
-        // It ends by itself, except if it was never told to go.
-        let _ = child.start_kill();
-        let _ = child.wait().await;
+        // It ends by itself, unless it was never told to go or its time is over.
+        let _ = child.kill().and_then(|()| child.wait());
     }
-    Ok(begun.map(|(started, outputs, limit)| Program { child, started, outputs, limit }))
+    Ok(begun)
 }
 
 async fn begin(
     record: &Record,
     lock: &Lock,
     launch: &Launch,
-    child: &Child,
+    (parent, pid): (&Process, u32),
     socket: OwnedFd,
-) -> Result<(Started, [(Receiver, Stream); 2], Limit), End> {
+) -> Result<Program, End> {
     let gone = || io::Error::from(io::ErrorKind::NotFound);
-    let process = child.id().and_then(proc::process);
-    let started = Started::of(&process.ok_or_else(gone).map_err(failed("the program's process is gone"))?);
+    let process = proc::process(pid).ok_or_else(gone).map_err(failed("the program's process is gone"))?;
+    let (subreaper, owner) = (Some((parent.pid, parent.start_ticks)), Some(launch.owner.uid));
+    let started = Started { subreaper, owner, ..Started::of(&process) };
     let (out, out_end) = pipe().map_err(failed("cannot make a pipe for its output"))?;
     let (err, err_end) = pipe().map_err(failed("cannot make a pipe for its output"))?;
     record.write_started(lock, &started).map_err(failed("cannot write down what is started"))?;
@@ -69,10 +74,14 @@ async fn begin(
         .map_err(failed("cannot tell the program's process to go"))?;
     drop((out_end, err_end));
     // It may never begin: the file that it is to read can be a pipe that nobody opens.
-    let limit = Limit::new(&started, launch.time_limit_ms.map(Duration::from_millis));
-    let answer = hear(socket).await.map_err(failed("cannot hear the program's process"))?;
-    match answer {
-        None => Ok((started, [(out, Stream::Out), (err, Stream::Err)], limit)),
+    let ends_at =
+        launch.time_limit_ms.and_then(|limit| Instant::now().checked_add(Duration::from_millis(limit)));
+    let answer = match ends_at {
+        Some(ends_at) => timeout_at(ends_at, hear(socket)).await.map_err(|_| End::TimeLimit)?,
+        None => hear(socket).await,
+    };
+    match answer.map_err(failed("cannot hear the program's process"))? {
+        None => Ok(Program { started, outputs: [(out, Stream::Out), (err, Stream::Err)], ends_at }),
         Some(end) => Err(end),
     }
 }

@@ -1,7 +1,7 @@
 //! The process that has become the program of an attempt.
 
+use machine::mark::Mark;
 use machine::proc;
-use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 
 /// The process that became the program.
@@ -13,13 +13,20 @@ pub struct Started {
     pub start_ticks: u64,
     /// Tells it from a process of another boot.
     pub boot_id: String,
+    /// PID and start time of the job's parent, which adopts the program's orphans. Releases up to 162d9ef omit it.
+    #[serde(default)]
+    pub subreaper: Option<(u32, u64)>,
+    /// The job's user. Releases up to 162d9ef omit it.
+    #[serde(default)]
+    pub owner: Option<u32>,
 }
 
 impl Started {
     /// The process of this pid.
     #[must_use]
     pub fn of(process: &proc::Process) -> Started {
-        Started { pid: process.pid, start_ticks: process.start_ticks, boot_id: proc::boot_id() }
+        let proc::Process { pid, start_ticks, .. } = *process;
+        Started { pid, start_ticks, boot_id: proc::boot_id(), subreaper: None, owner: None }
     }
 
     /// The process, if it still lives.
@@ -29,29 +36,9 @@ impl Started {
         (process.start_ticks == self.start_ticks && proc::boot_id() == self.boot_id).then_some(process)
     }
 
-    /// Sends a signal to it and to what it has started in its group. The caller knows that its pid is still its own.
-    pub fn signal(&self, signal: Signal) {
-        if !self.signal_group(signal)
-            && let Some(pid) = self.raw_pid()
-        {
-            // Before its first instruction it has no group yet. It may also have ended by itself.
-            let _ = rustix::process::kill_process(pid, signal);
-        }
-    }
-
-    /// Sends a signal to what it has started in its group; false if nobody is there.
-    pub fn signal_group(&self, signal: Signal) -> bool {
-        self.raw_pid().is_some_and(|pid| rustix::process::kill_process_group(pid, signal).is_ok())
-    }
-
-    /// Whether anybody lives in its group. The dead whom nobody buries do not count.
+    /// Returns the mark that the program and its descendants carry.
     #[must_use]
-    pub fn has_group(&self) -> bool {
-        self.raw_pid().is_some_and(|pid| rustix::process::test_kill_process_group(pid).is_ok())
-            && proc::processes().iter().any(|process| process.group == self.pid && !process.zombie)
-    }
-
-    fn raw_pid(&self) -> Option<Pid> {
-        i32::try_from(self.pid).ok().and_then(Pid::from_raw)
+    pub fn mark(&self) -> Mark {
+        Mark::new(self.pid, self.start_ticks)
     }
 }

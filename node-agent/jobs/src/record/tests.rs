@@ -34,7 +34,7 @@ fn a_record_tells_what_was_and_what_is() {
     drop(lock);
     let Look::Alone(Some(started), lock) = record.look().unwrap() else { panic!("it has no parent") };
     assert_eq!(started, own);
-    let status = Status { end: End::Exit(3), dropped_bytes: 0 };
+    let status = Status::plain(End::Exit(3));
     record.write_status(&lock, &status).unwrap();
     assert!(matches!(record.look().unwrap(), Look::Ended(found) if found == status));
     assert_eq!(Record::all(dir.path()), [(TASK, record.clone())]);
@@ -48,7 +48,7 @@ fn a_record_stays_unless_it_is_of_another_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let record = Record::of(dir.path(), TASK, 1);
     record.create(&launch()).unwrap();
-    let status = Status { end: End::Exit(3), dropped_bytes: 0 };
+    let status = Status::plain(End::Exit(3));
     record.write_status(&record.lock().unwrap().unwrap(), &status).unwrap();
     record.create(&Launch { agent: "/run/other.sock".into(), ..launch() }).unwrap();
     assert_eq!(record.status().unwrap(), Some(status));
@@ -63,6 +63,28 @@ fn what_is_longer_than_its_room_is_written_too() {
     record.create(&launch()).unwrap();
     let lock = record.lock().unwrap().unwrap();
     let end = End::Lost { reason: "x".repeat(2 * RESERVED_BYTES) };
-    record.write_status(&lock, &Status { end: end.clone(), dropped_bytes: 0 }).unwrap();
+    record.write_status(&lock, &Status::plain(end.clone())).unwrap();
     assert_eq!(record.status().unwrap().unwrap().end, end);
+}
+
+#[test]
+fn files_of_earlier_releases_are_read() {
+    let started: Started = serde_json::from_str(r#"{"pid":7,"start_ticks":9,"boot_id":"b"}"#).unwrap();
+    assert_eq!((started.subreaper, started.owner), (None, None));
+    let status: Status = serde_json::from_str(r#"{"end":{"Exit":3},"dropped_bytes":0}"#).unwrap();
+    assert_eq!(status, Status::plain(End::Exit(3)));
+}
+
+#[test]
+fn a_cancellation_does_not_erase_an_imposed_end() {
+    let jobs = tempfile::tempdir().unwrap();
+    let record = Record::of(jobs.path(), TASK, 1);
+    record.create(&launch()).unwrap();
+    record.set_unwanted().unwrap();
+    assert_eq!((record.is_unwanted(), record.imposed_end()), (true, None));
+    let end = End::out_of_memory(608 << 20, 20 << 20);
+    record.impose_end(&end).unwrap();
+    record.set_unwanted().unwrap();
+    assert_eq!(record.imposed_end().as_ref(), Some(&end));
+    assert_eq!((end.code(), end.to_string().as_str()), (137, "out of memory: 608 MiB used, limit 20 MiB"));
 }

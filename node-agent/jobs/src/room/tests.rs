@@ -1,3 +1,6 @@
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
 use super::*;
 
 fn room(number: u8, cores: u32, memory_bytes: u64) -> Room {
@@ -26,9 +29,9 @@ fn tasks_start_at_their_home_as_long_as_the_cluster_has_cores() {
 
 #[test]
 fn cores_are_kept_for_who_waits_for_them_alone() {
-    let mut rooms = [room(1, 2, 100), room(2, 2, 100)];
+    let mut rooms = [room(1, 4, 100), room(2, 4, 100)];
     take(&spec(1, 0, at("n1")), &mut rooms).unwrap();
-    for never in [spec(9, 0, at("n1")), spec(4, 200, at("n1")), spec(4, 0, at("n3"))] {
+    for never in [spec(5, 0, at("n1")), spec(4, 200, at("n1")), spec(4, 0, at("n3"))] {
         assert!(!waits_for_cores(&never, &rooms));
     }
     assert!(waits_for_cores(&spec(4, 0, at("n1")), &rooms));
@@ -84,7 +87,7 @@ fn a_home_that_does_not_answer_is_waited_for() {
     let mut rooms = [Room { answers: false, ..room(1, 2, 100) }, room(2, 2, 100)];
     assert!(take(&spec(1, 0, at("n1")), &mut rooms).unwrap_err().contains("n1 does not answer"));
     assert!(take(&spec(1, 200, at("n2")), &mut rooms).unwrap_err().contains("free at n2"));
-    take_at(NodeId([1; 32]), &spec(2, 0, at("n1")), &mut rooms);
+    charge_running(vec![(NodeId([1; 32]), &spec(2, 0, at("n1")))], &mut rooms);
     assert_eq!(rooms[1].cores_free, 2, "what it runs takes nothing from the others");
     rooms[1].is_drained = true;
     assert!(take(&spec(1, 0, at("n2")), &mut rooms).unwrap_err().contains("n2 is drained"));
@@ -113,7 +116,7 @@ fn a_node_that_lets_nobody_in_takes_only_what_is_to_be_there() {
     assert_eq!(take(&spec(1, 0, at("n1")), &mut rooms), Ok(NodeId([1; 32])));
     // What had begun there before takes its own cores and nobody else's.
     let mut rooms = [Room { is_closed: true, ..room(1, 8, 100) }, room(2, 2, 100)];
-    take_at(NodeId([1; 32]), &spec(4, 0, Home::Any), &mut rooms);
+    charge_running(vec![(NodeId([1; 32]), &spec(4, 0, Home::Any))], &mut rooms);
     assert_eq!(rooms.map(|room| room.cores_free), [4, 2]);
 }
 
@@ -130,4 +133,100 @@ fn needs_that_no_node_meets_are_named_node_by_node() {
     assert!(matches!(home.as_slice(), [one] if one.contains("n2, its home")), "{home:?}");
     let unknown = [rooms[0].clone(), Room::new(NodeId([2; 32]), "n2", false, None)];
     assert!(obstacles(&spec(64, 0, Home::Any), &unknown).is_empty(), "it may come back");
+}
+
+#[test]
+fn cores_scattered_over_nodes_admit_no_task_that_needs_them_together() {
+    let mut rooms = [1, 2, 3, 4].map(|number| room(number, 2, 100));
+    let mut admitted = |spec: Spec, count| (0..count).filter(|_| take(&spec, &mut rooms).is_ok()).count();
+    assert_eq!(admitted(spec(1, 0, at("n1")), 5), 5);
+    assert_eq!(admitted(spec(2, 0, at("n1")), 40), 1);
+    let mut rooms = [room(1, 3, 100), room(2, 3, 100)];
+    let pair = spec(2, 0, at("n1"));
+    charge_running(vec![(NodeId([1; 32]), &pair); 2], &mut rooms);
+    assert_eq!(find(&pair, &rooms).unwrap_err(), "2 of 6 cores are free, it needs 2 on one node");
+}
+
+#[test]
+fn tasks_that_cannot_leave_start_only_within_the_cores_of_their_home() {
+    let stuck =
+        Spec { program: cluster::queue::ProgramSpec::Command(vec![b"db".to_vec()]), ..spec(1, 0, at("n1")) };
+    let with_running = |count| {
+        let home = Room { immobile: vec![Program::of(&stuck)], ..room(1, 2, 100) };
+        let mut rooms = [home, room(2, 4, 100)];
+        charge_running(vec![(NodeId([1; 32]), &stuck); count], &mut rooms);
+        rooms
+    };
+    assert!(find(&stuck, &with_running(1)).is_ok());
+    let why = find(&stuck, &with_running(2)).unwrap_err();
+    assert!(why.contains("cannot leave n1") && why.contains("--home any"), "{why}");
+    assert_eq!(find(&Spec { home: Home::Any, ..stuck.clone() }, &with_running(2)), Ok(NodeId([2; 32])));
+    let other = spec(1, 0, at("n1"));
+    assert!(find(&other, &with_running(1)).is_ok());
+    assert!(find(&other, &with_running(2)).unwrap_err().contains("need 2 of its 2 cores"));
+}
+
+/// Searches all assignments of tasks to nodes for one that overloads no node.
+fn can_be_placed(tasks: &[&Spec], rooms: &mut [Room]) -> bool {
+    let Some((task, rest)) = tasks.split_first() else { return true };
+    let needed = i64::from(task.cpus);
+    (0..rooms.len()).any(|index| {
+        if !task.may_be_at(&rooms[index].name) || rooms[index].cores_free < needed {
+            return false;
+        }
+        rooms[index].cores_free -= needed;
+        let fits = can_be_placed(rest, rooms);
+        rooms[index].cores_free += needed;
+        fits
+    })
+}
+
+/// Submits a task (cores, memory, home, excluded nodes as bits), after ending a running one if the index names one.
+type Step = (u32, u64, u8, u8, usize);
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let excluded = prop_oneof![Just(0_u8), 0..16_u8];
+    prop::collection::vec((1..5_u32, 0..60_u64, 0..5_u8, excluded, 0..24_usize), 1..40)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 2000, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn the_queue_never_admits_more_than_there_is(
+        sizes in prop::collection::vec((1..6_u32, 50..200_u64), 1..5), steps in steps()
+    ) {
+        let empty: Vec<Room> = (1..).zip(&sizes).map(|(number, size)| room(number, size.0, size.1)).collect();
+        let mut running: Vec<(NodeId, Spec)> = Vec::new();
+        for (cpus, memory_bytes, home, excluded, ended) in steps {
+            if ended < running.len() {
+                running.remove(ended);
+            }
+            let home = if home == 0 { Home::Any } else { at(&format!("n{home}")) };
+            let not_nodes = (1..5).filter(|node| excluded >> (node - 1) & 1 == 1).map(|node| format!("n{node}"));
+            let task = Spec { not_nodes: not_nodes.collect(), ..spec(cpus, memory_bytes, home) };
+            if task.check().is_err() {
+                continue;
+            }
+            let mut rooms = empty.clone();
+            charge_running(running.iter().map(|(home, spec)| (*home, spec)).collect(), &mut rooms);
+            match take(&task, &mut rooms) {
+                Ok(home) => running.push((home, task)),
+                Err(why) => {
+                    let is_home = |room: &Room| task.may_have_as_home(&room.name);
+                    let fits = |room: &Room| is_home(room) && lacks(&task, room).is_empty();
+                    prop_assert!(!running.is_empty() || !empty.iter().any(fits), "an idle cluster refuses: {why}");
+                    continue;
+                }
+            }
+            let mut tasks: Vec<&Spec> = running.iter().map(|(_, spec)| spec).collect();
+            tasks.sort_by_key(|spec| Reverse(spec.cpus));
+            prop_assert!(tasks.iter().map(|spec| spec.cpus).sum::<u32>() <= sizes.iter().map(|size| size.0).sum());
+            prop_assert!(can_be_placed(&tasks, &mut empty.clone()));
+            for room in &empty {
+                let here = running.iter().filter(|(home, _)| *home == room.id);
+                prop_assert!(here.map(|(_, spec)| spec.memory_bytes).sum::<u64>() <= room.memory_bytes);
+            }
+        }
+    }
 }

@@ -106,9 +106,11 @@ impl Desk {
         // A repeated question must not count against itself.
         self.promises.retain(|promise| promise.valid(now) && promise.claim.key != key);
         let truth = self.load(measured, now);
+        let taken: f64 = self.promises.iter().map(|promise| tunables.slot_share(promise.claim.mem_mib)).sum();
+        let slots = u32::try_from(tunables::in_slots(measured.cores())).unwrap_or(u32::MAX);
         if !measured.doors.open() {
             Err(Refusal::Closed)
-        } else if self.promises.len() >= tunables::in_slots(measured.cores()) {
+        } else if taken >= f64::from(slots) {
             Err(Refusal::NoSlot)
         } else if truth.with(demand, mem_mib).memory_share() > memory_max {
             Err(Refusal::Memory)
@@ -179,6 +181,17 @@ mod tests {
         assert!(!desk.begin(claim(2, 0).key, Duration::from_secs(60)), "it came too late");
         desk.release(claim(1, 0).key);
         assert_eq!(desk.arriving(Duration::from_secs(60)), 0);
+    }
+
+    #[test]
+    fn small_arrivals_share_a_slot() {
+        let admitted = |mem_mib| {
+            let mut desk = Desk::default();
+            (0..40)
+                .filter(|process| admit(&mut desk, &Claim { mem_mib, ..claim(*process, 0) }).is_ok())
+                .count()
+        };
+        assert_eq!([admitted(200.0), admitted(50.0), admitted(1.0)], [2, 4, 16]);
     }
 
     #[test]

@@ -28,6 +28,12 @@ impl Journey {
         self.left.push((from, now));
     }
 
+    /// Returns whether the process has migrated by load.
+    #[must_use]
+    pub fn has_moved(&self) -> bool {
+        self.moved.is_some()
+    }
+
     /// A move did not come about. After some of them the process is left alone for a while.
     pub fn failed(&mut self, now: Duration, tunables: &Tunables) {
         self.failures = self.failures.saturating_add(1);

@@ -58,6 +58,7 @@ pub mod journey;
 pub mod load;
 pub mod migration;
 pub mod owner;
+pub mod payback;
 pub mod placement;
 pub mod profile;
 pub mod random;

@@ -67,12 +67,21 @@ impl Profiles {
     #[must_use]
     pub fn expect(&self, key: &str) -> Option<Expectation> {
         let profile = self.programs.get(key).filter(|profile| profile.runs >= RUNS_MIN)?;
-        let mut calls: Vec<f64> = profile.recent.iter().map(|run| run.calls_per_cpu_s).collect();
-        let mut memory: Vec<f64> = profile.recent.iter().map(|run| run.mem_mib).collect();
+        // A short run shows how the program starts, not what it does.
+        let runs = || profile.recent.iter().filter(|run| run.cpu_s >= TYPICAL_AFTER_S);
+        let mut calls: Vec<f64> = runs().map(|run| run.calls_per_cpu_s).collect();
+        let mut memory: Vec<f64> = runs().map(|run| run.mem_mib).collect();
         calls.sort_by(f64::total_cmp);
         memory.sort_by(f64::total_cmp);
         let calls_per_cpu_s = *calls.get(calls.len() / 2)?;
         Some(Expectation { calls_per_cpu_s, mem_mib: *memory.get(memory.len() * 3 / 4)? })
+    }
+
+    /// Returns the CPU-seconds of this program's recent runs, or nothing until enough of them are known.
+    #[must_use]
+    pub fn recent_cpu_s(&self, key: &str) -> Vec<f64> {
+        let profile = self.programs.get(key).filter(|profile| profile.runs >= RUNS_MIN);
+        profile.iter().flat_map(|profile| &profile.recent).map(|run| run.cpu_s).collect()
     }
 
     /// Runs of this program by lifetime, for those who want to see them.
@@ -101,6 +110,9 @@ fn bucket(cpu_s: f64) -> usize {
 
 /// Runs before a profile is believed.
 const RUNS_MIN: u64 = 3;
+
+/// CPU-seconds after which a run's calls and memory are typical of its program.
+const TYPICAL_AFTER_S: f64 = 0.5;
 
 /// Runs that it is made of: what a program was like long ago does not count.
 const RECENT: usize = 20;

@@ -40,7 +40,7 @@ pub struct Tunables {
     pub no_return: Duration,
     /// The freshest entries of other nodes that a decision looks at. Measured.
     pub window: usize,
-    /// Moves that leave a node at the same time. Measured.
+    /// Large migrations that leave a small node at the same time. Measured.
     pub out_slots: usize,
     /// Time after which a target forgets what it promised.
     pub reservation: Duration,
@@ -110,7 +110,31 @@ impl Default for Tunables {
     }
 }
 
-/// Moves that arrive at a node at the same time: a quarter of its processors, and never less than two.
+impl Tunables {
+    /// Returns the part of a slot that a migration occupies. Small ones mostly wait for round trips, and share a slot.
+    #[must_use]
+    pub fn slot_share(&self, mem_mib: f64) -> f64 {
+        (mem_mib / (self.bandwidth_mib_s * FULL_SLOT_S)).clamp(SLOT_SHARE_MIN, 1.0)
+    }
+
+    /// Returns whether a node may start another migration while those of these sizes, in MiB, are under way.
+    #[must_use]
+    pub fn has_out_slot(&self, cores: f64, leaving_mib: impl Iterator<Item = f64>) -> bool {
+        let slots = u32::try_from(in_slots(cores).max(self.out_slots)).unwrap_or(u32::MAX);
+        leaving_mib.map(|mem_mib| self.slot_share(mem_mib).max(OUT_SHARE_MIN)).sum::<f64>() < f64::from(slots)
+    }
+}
+
+/// A transfer of this many seconds occupies a whole slot.
+const FULL_SLOT_S: f64 = 0.1;
+
+/// A target holds a slot until it has measured the arrival, which takes much longer than a small transfer.
+const SLOT_SHARE_MIN: f64 = 0.125;
+
+/// Home does most of the work of a migration, and frozen programs would wait for its cores.
+const OUT_SHARE_MIN: f64 = 0.25;
+
+/// Large migrations that arrive at a node at the same time: a quarter of its processors, and never less than two.
 #[must_use]
 pub fn in_slots(cores: f64) -> usize {
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is bounded")]

@@ -1,9 +1,8 @@
 //! Where balancing meets the rest of the agent: what a balancer wants is done here.
 
 use cluster::membership::node_number;
-use machine::exit::Failure;
+use machine::exit::{ExitCode, Failure};
 use policy::balance::NodeNumber;
-use policy::balance::decision::Decision;
 use transport::{NodeId, ProcessId};
 use tui::model::EventLevel;
 use wardens::control::MoveReport;
@@ -46,9 +45,13 @@ impl Agent {
             Action::Wish(wish) => self.tell_wish(wish),
             Action::AskForRoom { node, room } => self.ask_for_room(node, room),
             Action::Move { inquiry, decision } => {
-                let goes = self.move_by_load(inquiry.process(), &decision);
+                let reason = decision.told(|number| self.peers.name_of_number(number));
+                let goes = self.move_by_load(inquiry.process(), decision.there.node, reason);
                 let to = goes.then_some(decision.there.node);
                 self.balance(|balancer, context| balancer.end_inquiry(*inquiry, to, context.now));
+            }
+            Action::Split { process, reason } => {
+                self.move_by_load(process, node_number(self.node.me.id), reason);
             }
             Action::Note { pid, text } => {
                 let name = &self.node.me.name;
@@ -94,8 +97,7 @@ impl Agent {
     }
 
     /// Begins the move; false if it is one that nobody may make.
-    fn move_by_load(&mut self, process: ProcessId, decision: &Decision) -> bool {
-        let to = decision.there.node;
+    fn move_by_load(&mut self, process: ProcessId, to: NodeNumber, reason: String) -> bool {
         let target = Target::Node(self.peers.name_of_number(to));
         let Some(pid) = self.programs.living(&process) else { return false };
         let request = MoveRequest { pid, to: target, dry_run: false, wait: false };
@@ -104,7 +106,6 @@ impl Agent {
                 if to == node_number(self.node.me.id) {
                     self.balancer.sets_out(process, self.started.elapsed());
                 }
-                let reason = decision.told(|number| self.peers.name_of_number(number));
                 self.start_move(&program, order, false, None, Some(reason));
                 true
             }
@@ -137,6 +138,13 @@ impl Agent {
         failure: &Failure,
         refused_by: Option<NodeNumber>,
     ) {
+        let is_held =
+            refused_by.is_none() && matches!(failure.code, ExitCode::Refused | ExitCode::NotAllowed);
+        if let Some(seen) = self.programs.care.seen(process.pid).filter(|_| is_held) {
+            self.programs
+                .inspector
+                .note_refusal(seen.process.clone(), failure.why.first().cloned().unwrap_or_default());
+        }
         self.balance(|balancer, context| balancer.has_stayed(process, failure, refused_by, context.now));
     }
 }

@@ -61,6 +61,7 @@ impl Balancer {
             && facts.age_s < tunables.age_min_s
             && facts.demand >= DEMAND_MIN
             && resident.is_some_and(|resident| resident.journey.may_leave(Cause::Start, now, tunables))
+            && self.repays(context, facts)
             && self.may_wish(context, &facts.process, Cause::Start)
             && self.has_begun(context, facts.process.pid)
     }

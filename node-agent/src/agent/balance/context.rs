@@ -32,9 +32,10 @@ pub(in crate::agent) struct Context<'a> {
 impl Context<'_> {
     /// Whether a process of this node is allowed there: a job by its user, and home one that is not confined.
     pub(super) fn may_be_at(&self, process: &ProcessId, node: NodeNumber) -> bool {
+        let pid = self.programs.living(process).unwrap_or(process.pid);
         match self.peers.name_of_number(node) {
             name if name == self.me.name => self.programs.bounds(process.pid).is_none(),
-            name => self.jobs.may_be_at(self.agreed, process.pid, &name),
+            name => self.programs.may_be_at(self.agreed, pid, &name),
         }
     }
 

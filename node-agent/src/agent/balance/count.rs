@@ -15,6 +15,10 @@ pub(super) struct Times {
     pub(super) waited: u64,
     /// Times that it was given a processor.
     pub(super) turns: u64,
+    /// Times that it gave up its core to wait for something.
+    pub(super) sleeps: u64,
+    /// Whether it runs, or waits for a core, right now.
+    pub(super) is_runnable: bool,
 }
 
 impl Times {
@@ -23,11 +27,17 @@ impl Times {
             ran: self.ran.saturating_sub(before.ran),
             waited: self.waited.saturating_sub(before.waited),
             turns: self.turns.saturating_sub(before.turns),
+            sleeps: self.sleeps.saturating_sub(before.sleeps),
+            is_runnable: self.is_runnable,
         }
     }
 
     /// The part of a processor that it would keep busy if it never had to wait for one.
     pub(super) fn demand(self, elapsed_s: f64) -> f64 {
+        // The kernel counts a wait for a core only when it is over, and not all of the time under an exhausted quota.
+        if self.is_runnable && self.sleeps <= SLEEPS_MAX {
+            return 1.0;
+        }
         let (ran_s, waited_s) = (seconds(self.ran), seconds(self.waited));
         let rest_s = (elapsed_s - ran_s - waited_s).max(0.0);
         if ran_s > 0.0 { ran_s / (ran_s + rest_s) } else { (waited_s / elapsed_s).min(1.0) }
@@ -104,7 +114,11 @@ fn has_one_thread(pid: u32) -> bool {
 fn times(pid: u32, tid: u32) -> Option<Times> {
     let text = short(&format!("/proc/{pid}/task/{tid}/schedstat"))?;
     let mut numbers = text.split_whitespace().map_while(|number| number.parse().ok());
-    Some(Times { ran: numbers.next()?, waited: numbers.next()?, turns: numbers.next()? })
+    let times =
+        Times { ran: numbers.next()?, waited: numbers.next()?, turns: numbers.next()?, ..Times::default() };
+    let status = procfs::text(format!("/proc/{pid}/task/{tid}/status")).ok()?;
+    let sleeps = procfs::parse_status(&status, "voluntary_ctxt_switches")?.parse().ok()?;
+    Some(Times { sleeps, is_runnable: procfs::parse_status(&status, "State")?.starts_with('R'), ..times })
 }
 
 fn resident_mib(pid: u32) -> Option<f64> {
@@ -131,6 +145,9 @@ fn float(count: u64) -> f64 {
 /// How often somebody who only computes is given a processor on a crowded machine, per CPU-second.
 const TURNS_PER_CPU_S: f64 = 1000.0;
 
+/// A runnable thread that has slept no more often than this between two measurements only computes.
+const SLEEPS_MAX: u64 = 3;
+
 /// Threads of a process that are looked at one by one.
 const THREADS_MAX: usize = 64;
 
@@ -145,10 +162,18 @@ mod tests {
 
     #[test]
     fn a_thread_asks_for_what_it_would_run_on_a_free_machine() {
-        let times = |ran, waited| Times { ran, waited, turns: 0 }.demand(1.0);
+        let times = |ran, waited| Times { ran, waited, ..Times::default() }.demand(1.0);
         assert_eq!(times(1_000_000_000, 0), 1.0);
         assert_eq!(times(60_000_000, 940_000_000), 1.0, "one of sixteen on one processor");
         assert!((times(50_000_000, 500_000_000) - 0.1).abs() < 1e-9, "it sleeps for most of the time");
         assert_eq!((times(0, 0), times(0, 1_000_000_000)), (0.0, 1.0));
+    }
+
+    #[test]
+    fn a_runnable_thread_that_hardly_sleeps_wants_a_core_even_if_its_wait_is_not_counted() {
+        let throttled =
+            |sleeps| Times { ran: 10_000_000, sleeps, is_runnable: true, ..Times::default() }.demand(1.0);
+        assert_eq!(throttled(0), 1.0);
+        assert!(throttled(100) < 0.02);
     }
 }

@@ -18,6 +18,11 @@ impl Balancer {
         self.entrance.closed(self.doors(context))
     }
 
+    /// Returns whether a process that comes home may stay, or leave again by its own load.
+    pub(in crate::agent) fn sends_by_load(&self, context: &Context<'_>) -> bool {
+        self.takes_part() && !self.doors(context).draining
+    }
+
     /// Takes down whether the cluster wants this node empty.
     pub(in crate::agent) fn remember_drain(&mut self, context: &Context<'_>) {
         let drains = context.agreed.drains.get(context.me.id).is_some();

@@ -31,10 +31,10 @@ impl History {
         History { profiles, file, is_newer: false, written: Duration::ZERO }
     }
 
-    /// A run of this program has ended, as far as it was seen. What was seen for a moment only was its beginning.
+    /// A run of this program has ended, as far as it was seen.
     pub(super) fn note(&mut self, program: &str, last: &Facts) {
         let Facts { age_s, calls_per_cpu_s, mem_mib, .. } = *last;
-        if age_s < AGE_MIN_S || mem_mib > MEM_MAX_MIB {
+        if mem_mib > MEM_MAX_MIB {
             return;
         }
         self.profiles.note(program, Run { cpu_s: age_s, calls_per_cpu_s, mem_mib });
@@ -46,6 +46,11 @@ impl History {
         let Some(known) = self.profiles.expect(program) else { return facts };
         let mem_mib = facts.mem_mib.max(known.mem_mib);
         Facts { mem_mib, calls_per_cpu_s: known.calls_per_cpu_s, ..facts }
+    }
+
+    /// Returns the CPU-seconds of a program's recent runs, or nothing if too few are known.
+    pub(super) fn recent_cpu_s(&self, program: &str) -> Vec<f64> {
+        self.profiles.recent_cpu_s(program)
     }
 
     /// Writes the file if there is something new, now and then: whoever kills the agent costs it a minute of that.
@@ -81,9 +86,6 @@ pub(super) fn program(pid: u32, homing: &Path) -> Option<String> {
 fn looks_like_a_file(argument: &[u8]) -> bool {
     !argument.starts_with(b"-") && argument.iter().any(|byte| b"./".contains(byte))
 }
-
-/// CPU-seconds after which a program has shown what it is like.
-const AGE_MIN_S: f64 = 0.5;
 
 /// Guests tell how much memory a program has, and no machine has so much.
 const MEM_MAX_MIB: f64 = 1e8;

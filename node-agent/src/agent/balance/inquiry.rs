@@ -11,7 +11,7 @@ use policy::gossip::{self, LoadEntry};
 use tokio::sync::oneshot;
 use transport::{NodeId, ProcessId};
 
-use super::talk::{Room, RoomAnswer, Wish};
+use super::talk::{Facts, Room, RoomAnswer, Wish};
 use super::{Action, Balancer, Context};
 use crate::agent::protocol::PeerResponse;
 
@@ -31,6 +31,11 @@ impl Inquiry {
     /// The family that it is about.
     pub(super) fn process(&self) -> ProcessId {
         self.wish.facts.process
+    }
+
+    /// Returns the family's figures if `node` is being asked for room right now.
+    pub(super) fn facts_if_asking(&self, node: NodeNumber) -> Option<&Facts> {
+        self.asked.filter(|question| question.node.node == node.0).map(|_| &self.wish.facts)
     }
 }
 
@@ -163,9 +168,12 @@ impl Balancer {
     /// nobody is about to move it. A guest whose node is needed cannot stay, whoever has put it there.
     pub(in crate::agent) fn is_free(&self, context: &Context<'_>, process: &ProcessId, cause: Cause) -> bool {
         let is_away = context.is_away(process);
+        let mut sharers = self.sharers.get(&process.pid).into_iter().flatten();
+        let is_pinned = context.programs.is_pinned(process)
+            || sharers.any(|pid| context.programs.is_process_pinned(*pid));
         // Who has ended is in nobody's care, but its family goes on.
         (is_away || !context.programs.cared_of(process).is_empty())
-            && (!context.programs.is_pinned(process) || !cause.is_load() && is_away)
+            && (!is_pinned || !cause.is_load() && is_away)
             && !self.inquiries.contains_key(process)
             && !context.is_moving(process)
     }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use cluster::membership::node_number;
 use machine::proc;
-use policy::balance::{NodeLoad, NodeNumber, Peer};
+use policy::balance::{NodeLoad, NodeNumber, Peer, payback};
 use policy::gossip;
 use transport::ProcessId;
 
@@ -15,11 +15,11 @@ impl Balancer {
     /// Lets time pass: this node measures, tells its load, and looks for a better place for one of its families.
     pub(in crate::agent) fn tick(&mut self, context: &Context<'_>) {
         let now = context.now;
-        let looks = now >= self.next_look;
+        let looks = self.is_due_to_look(now);
         if looks {
             let jitter = 1.0 + LOOK_JITTER * (2.0 * self.random.unit() - 1.0);
             self.next_look = now + self.tunables.tick.mul_f64(jitter);
-            if self.own_load.is_due(now) {
+            if self.own_load.is_due(now) || context.programs.scanner.has_newcomers() {
                 self.measure(context);
             }
         }
@@ -28,8 +28,9 @@ impl Balancer {
             // Who is told to give away does so, whatever the load.
             self.empty(context);
         }
-        if looks && self.entrance.takes_part() && self.eviction.is_none() {
+        if looks {
             self.seek(context);
+            self.split_crowded(context);
         }
         // A round that could not be held has to wait for the next look.
         let round = self.gossip.next_round().filter(|round| *round > now);
@@ -61,6 +62,8 @@ impl Balancer {
 
     fn measure(&mut self, context: &Context<'_>) {
         let now = context.now;
+        self.sharers =
+            context.programs.inspector.groups().into_iter().map(|group| (group[0], group)).collect();
         let subjects = self.subjects(context);
         let connections = context.peers.connections();
         self.round_trips
@@ -75,31 +78,30 @@ impl Balancer {
                 ))
             })
             .collect();
-        self.own_load.measure(now, self.meter.demand());
+        if self.own_load.is_due(now) {
+            let calls_per_s: f32 = context.programs.families.homes().map(|family| family.calls_per_s).sum();
+            self.own_load.measure(now, self.meter.demand(), f64::from(calls_per_s) * payback::CALL_S);
+        }
         self.settle(context);
         self.history.keep(now);
     }
 
-    /// The families that run here: those in care that are at home, and the guests.
+    /// The families that run here: managed processes at home, each with those that share its memory, and the guests.
     fn subjects(&self, context: &Context<'_>) -> Vec<Subject> {
         let told = |process: &ProcessId| self.arrivals.get(process).map(|arrival| arrival.told);
-        let at_home = context
-            .programs
-            .care
-            .pids()
-            .into_iter()
-            .filter(|pid| context.programs.families.of_home_pid(*pid).is_none());
+        let followers: HashSet<u32> = self.sharers.values().flat_map(|group| &group[1..]).copied().collect();
+        let at_home = context.programs.plain_pids().into_iter().filter(|pid| !followers.contains(pid));
         let natives = at_home.filter_map(|pid| {
             let start_ticks = context.programs.care.get(pid)?.start_ticks;
             let process = ProcessId { home: context.me.id, pid, start_ticks };
             let told = told(&process);
             // Of one that has come home it would tell nothing.
             let lived = proc::age(start_ticks).filter(|_| told.is_none());
-            let seen = context.programs.care.seen(pid);
-            let rests = seen.is_some_and(|seen| !seen.is_news());
-            let rested_until = seen.and_then(|seen| seen.rested_until);
+            let pids = self.sharers.get(&pid).cloned().unwrap_or_else(|| vec![pid]);
+            let readings = || pids.iter().map(|pid| context.programs.care.seen(*pid));
+            let rests = readings().all(|seen| seen.is_some_and(|seen| !seen.is_news()));
+            let rested_until = readings().map(|seen| seen?.rested_until).min().flatten();
             let rested_until = rested_until.map(|until| until.saturating_duration_since(context.started));
-            let pids = vec![pid];
             Some(Subject { process, pids, calls_per_s: None, told, lived, rests, rested_until })
         });
         let guests = context.programs.families.guests().filter(|family| !family.status.processes.is_empty());

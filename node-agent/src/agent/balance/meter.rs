@@ -91,6 +91,11 @@ impl Meter {
         self.0.retain(|_, seen| seen.at == now);
     }
 
+    /// Forgets a family that has left, so that it does not count until the next measurement.
+    pub(super) fn forget(&mut self, process: &ProcessId) {
+        self.0.remove(process);
+    }
+
     /// What a family asks for.
     pub(super) fn get(&self, process: &ProcessId) -> Option<&Appetite> {
         self.0.get(process).map(|seen| &seen.appetite)
@@ -146,7 +151,8 @@ impl LastLook {
             return;
         }
         let (since, counted) = if subject.rests {
-            let (threads, mem_mib) = (self.threads.clone(), self.appetite.mem_mib);
+            let (mut threads, mem_mib) = (self.threads.clone(), self.appetite.mem_mib);
+            threads.values_mut().for_each(|times| times.is_runnable = false);
             (self.at, Counted { threads, calls: self.calls, mem_mib })
         } else {
             let since = subject.rested_until.map_or(self.counted_at, |until| until.max(self.counted_at));

@@ -23,6 +23,7 @@ use policy::balance::{Cause, NodeNumber, Random, Tunables};
 use policy::gossip::{self, Gossip, Message};
 use transport::{NodeId, ProcessId};
 
+use super::protocol::NodeSample;
 pub(super) use context::Context;
 use distance::RoundTrips;
 use entrance::Entrance;
@@ -50,10 +51,12 @@ mod look;
 mod meter;
 mod outcome;
 mod own_load;
+mod payback;
 mod pressure;
 mod seek;
 mod settle;
 mod signs;
+mod split;
 pub mod talk;
 mod target;
 mod tell;
@@ -101,6 +104,8 @@ pub(super) enum Action {
     AskForRoom { node: NodeId, room: Box<Room> },
     /// Move a family if nothing is against it, and say so to [`Balancer::end_inquiry`].
     Move { inquiry: Box<Inquiry>, decision: Box<Decision> },
+    /// Bring a family home, so that its processes can leave one by one.
+    Split { process: ProcessId, reason: String },
     /// Tell the users of this node, and of this process if one is named.
     Note { pid: Option<u32>, text: String },
 }
@@ -118,6 +123,8 @@ pub(super) struct Balancer {
     /// When there is something to do: a look, or a round of gossip.
     due: Duration,
     residents: BTreeMap<ProcessId, Resident>,
+    /// Processes at home that share memory, by the oldest of them, which stands for all.
+    sharers: BTreeMap<u32, Vec<u32>>,
     /// Families that are on their way out, and since when.
     leaving: BTreeMap<ProcessId, Duration>,
     sends: Sends,
@@ -152,6 +159,14 @@ struct Resident {
     dirty_mib_s: f64,
     /// What tells its program from others.
     program: Option<String>,
+    /// The command name at the time `program` was determined; `exec` changes it.
+    command: String,
+    /// CPU-seconds that it has used at home.
+    home_cpu_s: f64,
+    /// It shared memory with other processes when it was last at home.
+    has_sharers: bool,
+    /// It is not brought home to be split before this time.
+    whole_until: Duration,
 }
 
 /// A family that was promised room.
@@ -180,6 +195,7 @@ impl Balancer {
             next_look: Duration::ZERO,
             due: Duration::ZERO,
             residents: BTreeMap::new(),
+            sharers: BTreeMap::new(),
             leaving: BTreeMap::new(),
             sends: Sends::default(),
             brake: Brake::default(),
@@ -199,6 +215,21 @@ impl Balancer {
     /// When [`Balancer::tick`] is due next, since the start of the agent.
     pub(super) fn next_due(&self) -> Duration {
         self.due
+    }
+
+    /// Returns whether the next [`Balancer::tick`] considers migrations.
+    pub(super) fn is_due_to_look(&self, now: Duration) -> bool {
+        now >= self.next_look
+    }
+
+    /// Replaces the machine's cores and memory by what this node may use of them.
+    pub(super) fn apply_capacity(&self, sample: &mut NodeSample) {
+        self.own_load.apply_capacity(sample);
+    }
+
+    /// Returns whether this node moves processes by load at all.
+    pub(super) fn takes_part(&self) -> bool {
+        self.entrance.takes_part()
     }
 
     /// What is to be done since this was asked last.

@@ -28,6 +28,9 @@ impl Balancer {
         if report.rounds > 0 {
             self.resident(process).dirty_mib_s = mib(report.dirty_rate);
         }
+        if from == context.me.name {
+            self.meter.forget(&process);
+        }
         if by_hand {
             // Where load has sent it before does not matter any more.
             self.resident(process).journey = Journey::default();
@@ -38,6 +41,8 @@ impl Balancer {
         self.resident(process).journey.moved(node_number(from), now);
         if from == context.me.id {
             self.brake.note(now);
+            // Its slot is free, and the next poll may be half a second away.
+            self.seek(context);
         }
     }
 

@@ -22,6 +22,8 @@ pub(super) struct OwnLoad {
     cores: f64,
     /// Processors that are asked for by those who are in nobody's care.
     background: f64,
+    /// Cores that execute forwarded calls. They are part of `background` where that can be measured.
+    serving: f64,
     /// What the node's control group allows, and what is in use of that, in bytes.
     memory: Option<(u64, u64)>,
     measured: Option<Duration>,
@@ -47,9 +49,10 @@ impl OwnLoad {
             speed,
             told_cores: options.cores,
             is_part: options.is_part,
-            cores: 1.0,
+            cores: options.cores.unwrap_or_else(capacity::cores),
             background: 0.0,
-            memory: None,
+            serving: 0.0,
+            memory: capacity::memory(),
             measured: None,
             gauge: Gauge::default(),
             pressure: Pressure::default(),
@@ -61,8 +64,9 @@ impl OwnLoad {
         self.measured.is_none_or(|last| now.saturating_sub(last) >= MEASURE_EVERY)
     }
 
-    /// Measures. `demand` is what the families here ask for, in processors.
-    pub(super) fn measure(&mut self, now: Duration, demand: f64) {
+    /// Measures. `demand` is what the families here ask for, and `serving` what the calls of those away take, in cores.
+    pub(super) fn measure(&mut self, now: Duration, demand: f64, serving: f64) {
+        self.serving = serving;
         if !self.is_part {
             let others = capacity::runnable().map_or(0.0, |all| (all - demand).max(0.0));
             self.background += BACKGROUND_WEIGHT * (others - self.background);
@@ -81,7 +85,25 @@ impl OwnLoad {
         let (total_bytes, used_bytes) =
             self.memory.unwrap_or((sample.mem_total_bytes, sample.mem_used_bytes));
         let load = NodeLoad::new(node, self.cores, *self.speed.get()?, mib(total_bytes)).ok()?;
-        load.loaded(demand + self.background, mib(used_bytes)).ok()
+        load.loaded(demand + self.background.max(self.serving), mib(used_bytes)).ok()
+    }
+
+    /// Replaces the machine's cores and memory by what this node may use of them.
+    pub(super) fn apply_capacity(&self, sample: &mut NodeSample) {
+        #[expect(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "a positive number of cores"
+        )]
+        let cores = self.cores.ceil() as u32;
+        sample.cpus = cores;
+        if let Some(memory) = self.memory.filter(|(total_bytes, _)| *total_bytes < sample.mem_total_bytes) {
+            (sample.mem_total_bytes, sample.mem_used_bytes) = memory;
+        }
+    }
+
+    pub(super) fn cores(&self) -> f64 {
+        self.cores
     }
 
     /// How fast its processors are; as all others as long as that is not known.
@@ -111,7 +133,7 @@ mod tests {
         let mut own = OwnLoad::new(&options);
         let sample = NodeSample { mem_total_bytes: 1 << 30, ..NodeSample::default() };
         assert!(own.load(NodeNumber(1), 1.0, sample).is_none());
-        own.measure(Duration::ZERO, 1.0);
+        own.measure(Duration::ZERO, 1.0, 0.0);
         assert!(!own.is_due(MEASURE_EVERY / 2) && own.is_due(MEASURE_EVERY));
         let load = own.load(NodeNumber(1), 1.0, sample).unwrap();
         assert_eq!((load.cores(), load.speed()), (4.0, 2.0));

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use cluster::membership::node_number;
 use policy::balance::migration::{self, Process, Surroundings};
-use policy::balance::usher;
 use policy::balance::{Cause, NodeLoad, NodeNumber};
+use policy::balance::{payback, usher};
 use policy::gossip::LoadEntry;
 use transport::ProcessId;
 
@@ -18,10 +18,24 @@ impl Balancer {
     /// Asks home for a better place for the families that would gain most, as many as may leave at a time, and for those
     /// that have just begun.
     pub(super) fn seek(&mut self, context: &Context<'_>) {
-        for _ in self.leaving.len()..self.tunables.out_slots {
+        if !self.takes_part() || self.eviction.is_some() {
+            return;
+        }
+        // A wish that is refused at once frees its slot at once.
+        for _ in 0..WISHES_MAX {
+            let leaving_mib = self.leaving.keys().map(|process| self.mem_mib_of(process));
+            if !self.tunables.has_out_slot(self.own_load.cores(), leaving_mib) {
+                return;
+            }
             let Some(wish) = self.wish(context).or_else(|| self.wish_for_new(context)) else { return };
             self.send_wish(context, wish);
         }
+    }
+
+    /// Returns the memory of a family that is here or is just leaving.
+    fn mem_mib_of(&self, process: &ProcessId) -> f64 {
+        let told = || Some(self.residents.get(process)?.told.as_ref()?.mem_mib);
+        self.meter.get(process).map(|appetite| appetite.mem_mib).or_else(told).unwrap_or(f64::INFINITY)
     }
 
     /// Tells the home of a family what would be better for it.
@@ -83,7 +97,11 @@ impl Balancer {
         // Who needs memory first gives away, and then looks who would gain.
         let is_short = usher::needed(&here, self.own_load.pressure(), tunables);
         let mut proposals = if is_short { usher::rank(&here, &processes, &around) } else { Vec::new() };
-        proposals.extend(migration::rank(&here, &processes, &around));
+        let repaying = processes.iter().filter(|process| {
+            let facts = usize::try_from(process.number).ok().and_then(|index| facts.get(index));
+            process.movable && facts.is_some_and(|facts| self.repays(context, facts))
+        });
+        proposals.extend(migration::rank(&here, &repaying.copied().collect::<Vec<_>>(), &around));
         let best = proposals.first()?;
         let of_it = proposals.iter().filter(|one| one.process == best.process && one.cause == best.cause);
         Some(Wish {
@@ -101,9 +119,11 @@ impl Balancer {
         told.iter().filter_map(|entry| self.beside(here, entry, now)).collect()
     }
 
-    /// What another node has told, with what was sent there since.
+    /// What another node has told, with what was sent there since and what it is being asked to take.
     fn beside(&self, here: &NodeLoad, entry: &LoadEntry, now: Duration) -> Option<NodeLoad> {
-        Some(self.sends.correct(&entry.load().ok()?, entry.age(), now).beside(here))
+        let load = self.sends.correct(&entry.load().ok()?, entry.age(), now);
+        let asked = self.inquiries.values().filter_map(|inquiry| inquiry.facts_if_asking(load.node));
+        Some(asked.fold(load, |load, facts| load.with(facts.demand, facts.mem_mib)).beside(here))
     }
 
     /// This node's load with all that is promised, but without those that are on their way out.
@@ -120,7 +140,8 @@ impl Balancer {
         let Balancer { meter, tunables, residents, .. } = self;
         let speed = self.own_load.speed();
         // On a crowded node nobody grows old. Who has waited for so long is not about to end either.
-        let waited = |appetite: &Appetite| (appetite.asked_s / ASKED_FOR_AGE).min(tunables.age_min_s);
+        let waited =
+            |appetite: &Appetite| (appetite.asked_s / payback::WANTED_PER_AGE).min(tunables.age_min_s);
         meter
             .iter()
             .map(|(process, appetite)| Facts {
@@ -144,7 +165,8 @@ impl Balancer {
             return false;
         }
         if process.home == context.me.id {
-            return self.is_free(context, process, cause);
+            return self.is_free(context, process, cause)
+                && context.programs.inspector.is_settled(process.pid);
         }
         let mut guests =
             context.programs.families.guests().filter(|family| family.status.process == *process);
@@ -156,8 +178,8 @@ impl Balancer {
     }
 }
 
-/// CPU-seconds that somebody must have asked for to count as one who was given one of them.
-const ASKED_FOR_AGE: f64 = 4.0;
+/// Bounds the work of one search.
+const WISHES_MAX: usize = 64;
 
 /// After a refusal, other families are asked for first.
 const QUIET: Duration = Duration::from_secs(2);

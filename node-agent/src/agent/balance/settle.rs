@@ -61,20 +61,31 @@ impl Balancer {
     fn remember(&mut self, context: &Context<'_>) {
         let (me, care, homing) = (context.me.id, &context.programs.care, &context.programs.nursery.program);
         let present = self.facts();
-        let Balancer { residents, meter, history, .. } = self;
+        let Balancer { residents, meter, history, sharers, .. } = self;
         for facts in present.into_iter().filter(|facts| facts.process.home == me) {
             let Some(resident) = residents.get_mut(&facts.process) else { continue };
-            if resident.program.is_none() {
-                resident.program = history::program(facts.process.pid, homing);
+            let command = care.seen(facts.process.pid).map_or("", |seen| &seen.process.comm);
+            if resident.program.is_none() || resident.command != command {
+                (resident.program, resident.command) =
+                    (history::program(facts.process.pid, homing), command.to_owned());
+            }
+            resident.has_sharers = sharers.contains_key(&facts.process.pid);
+            // The meter starts again at a return, with the age that the guest has reported.
+            if context.programs.away.cpu(&facts.process).is_zero() {
+                resident.home_cpu_s = meter.get(&facts.process).map_or(0.0, |appetite| appetite.age_s);
             }
             let most_mib = resident.told.as_ref().map_or(0.0, |told| told.mem_mib).max(facts.mem_mib);
             resident.told = Some(Facts { mem_mib: most_mib, ..facts });
         }
         residents.retain(|process, resident| {
-            let is_there =
-                meter.get(process).is_some() || process.home == me && care.get(process.pid).is_some();
+            let is_there = meter.get(process).is_some()
+                || process.home == me && (care.get(process.pid).is_some() || context.is_away(process));
             if let (false, Some(program), Some(last)) = (is_there, &resident.program, &resident.told) {
-                history.note(program, last);
+                let age_s = resident.home_cpu_s + context.programs.away.cpu(process).as_secs_f64();
+                // Guests of earlier releases report no CPU time, and the run would look short.
+                if !resident.journey.has_moved() || age_s > resident.home_cpu_s {
+                    history.note(program, &Facts { age_s, ..last.clone() });
+                }
             }
             is_there
         });

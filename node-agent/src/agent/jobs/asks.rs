@@ -15,7 +15,6 @@ use crate::agent::{Event, Reply};
 use crate::api::jobs::{JobRequest, JobResponse};
 use crate::api::{Request, Response};
 use jobs::propose;
-use machine::proc::unix_ms;
 
 impl Jobs {
     pub(in crate::agent) fn on_asked(
@@ -89,12 +88,10 @@ impl Jobs {
                 };
                 return self.order(caller, &job, "cannot resume", command, reply);
             }
-            JobRequest::Cancel { job } => {
-                let command = |job: &Job, index| {
-                    Some(Command::Cancel { job: job.id, index, by: caller.uid, at_unix_ms: unix_ms() })
-                };
-                return self.order(caller, &job, "cannot cancel", command, reply);
-            }
+            JobRequest::Cancel { job } => match self.find_own(caller, &job) {
+                Ok(found) => return self.cancel(context, caller.uid, found, reply),
+                Err(failure) => Err(failure),
+            },
             JobRequest::News { task } => {
                 if caller.uid == 0 {
                     self.on_news(context, task);

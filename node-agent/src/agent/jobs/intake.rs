@@ -9,6 +9,7 @@ use machine::exit::{ExitCode, Failure, chain};
 
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
+use crate::agent::details::MANAGES_TREES;
 use crate::api::jobs::NewJob;
 use jobs::room;
 use jobs::share::OnTheirWay;
@@ -22,7 +23,10 @@ impl Jobs {
         caller: Caller,
         new: NewJob,
     ) -> Result<Submission, Failure> {
-        let NewJob { owner, mut spec, usual_home, after, after_any } = new;
+        let NewJob { owner, mut spec, usual_home, memory_limit_bytes, after, after_any } = new;
+        if let Some(bytes) = memory_limit_bytes {
+            spec.limit_memory(bytes);
+        }
         for (list, any_end) in [(after, false), (after_any, true)] {
             for job in list {
                 let (job, index) = self.find(caller, &job)?;
@@ -48,6 +52,16 @@ impl Jobs {
                 let why = format!("there is no node {name}; there are {known}");
                 return Err(cannot_submit(ExitCode::NotFound, why));
             }
+        }
+        let homes = rooms.iter().filter(|room| room.id != self.me.id && spec.may_have_as_home(&room.name));
+        let mut homes = homes.filter(|room| memory_limit_bytes.is_some() && room.answers);
+        if let Some(old) = homes.find(|room| !context.peers.affirms(room.id, MANAGES_TREES)) {
+            let why = format!(
+                "{} could be its home, and runs a release that does not enforce --mem-limit",
+                old.name
+            );
+            let next = format!("upgrade {0}, or leave it out: --not-node {0}", old.name);
+            return Err(cannot_submit(ExitCode::Version, why).next(next));
         }
         let obstacles = room::obstacles(&spec, &rooms);
         if !obstacles.is_empty() {

@@ -24,8 +24,7 @@ use jobs::record::{Record, Started};
 use jobs::share::OnTheirWay;
 use jobs::step::{Agreed, Step, next};
 use jobs::tend::{Obstacle, Tending};
-use machine::group;
-use machine::proc::Process;
+use machine::{group, losses};
 use tokio::sync::{mpsc, watch};
 
 use super::peers::{self, Peers};
@@ -38,15 +37,20 @@ mod act;
 mod asks;
 mod current;
 mod intake;
+mod leftovers;
+mod memory_limit;
 mod output;
 mod rows;
 mod take;
+mod usage;
 
 pub(super) use jobs::tend::Tended;
 
 use current::Knowledge;
+use memory_limit::Enforcer;
 pub(super) use output::Wanted;
 use take::QueueHead;
+use usage::Usage;
 
 /// What an agent needs for jobs.
 #[derive(Debug)]
@@ -69,6 +73,8 @@ pub(super) struct Jobs {
     seconds: u64,
     line: Option<QueueHead>,
     on_their_way: OnTheirWay,
+    pub(super) usage: Usage,
+    enforcer: Enforcer,
 }
 
 /// What is looked at of the rest of the agent.
@@ -122,6 +128,8 @@ impl Jobs {
             seconds: 0,
             line: None,
             on_their_way: OnTheirWay::default(),
+            usage: Usage::default(),
+            enforcer: Enforcer::default(),
         }
     }
 }
@@ -163,6 +171,7 @@ impl Jobs {
         self.tend(context);
         group::sweep(&self.wardens);
         if turn == 0 {
+            losses::sweep(&self.wardens);
             self.forget_records();
         }
     }
@@ -214,7 +223,7 @@ impl Jobs {
         tokio::spawn(async move {
             let (tended, parent) = tending.run().await;
             // Without an agent there is nobody to tell.
-            let _ = events.send(Event::JobTended { task, tended }).await;
+            let _ = events.send(Event::JobTended { task, attempt, tended }).await;
             if let Some(parent) = parent {
                 parent.ended().await;
                 let _ = events.send(Event::JobNews { task }).await;
@@ -222,13 +231,13 @@ impl Jobs {
         });
     }
 
-    /// Takes in what came of a look at a task. Returns its program if that has begun since, and what it is called.
+    /// Takes in what came of a look at a task. Returns its program if that has begun since.
     pub(super) fn on_tended(
         &mut self,
         context: &Context<'_>,
         task: TaskId,
         tended: Tended,
-    ) -> Option<(Process, Option<String>)> {
+    ) -> Option<Started> {
         let own = self.own.get_mut(&task)?;
         let has_news = own.news;
         own.busy = false;
@@ -237,17 +246,12 @@ impl Jobs {
             tracing::warn!("job {task}: {obstacle}");
         }
         own.obstacle = tended.obstacle;
-        let began =
-            tended.program.filter(|program| own.program.as_ref() != Some(program)).and_then(|program| {
-                let process = program.process()?;
-                own.program = Some(program);
-                Some(process)
-            });
+        let began = tended.program.filter(|program| own.program.as_ref() != Some(program));
+        own.program = began.clone().or(own.program.take());
         if has_news {
             self.tend(context);
         }
-        let label = self.agreed().queue.job(task.job).map(|job| job.label(task.index));
-        began.map(|process| (process, label))
+        began
     }
 
     /// A parent has started its program, or has ended.
@@ -256,13 +260,6 @@ impl Jobs {
             own.news = true;
             self.tend(context);
         }
-    }
-
-    /// Whether the user allows this node, if the process is the program of a job.
-    pub(super) fn may_be_at(&self, agreed: &ClusterState, pid: u32, node: &str) -> bool {
-        let is_it = |own: &Own| own.program.as_ref().is_some_and(|program| program.pid == pid);
-        let job = self.own.iter().find(|(_, own)| is_it(own)).map(|(task, _)| task.job);
-        job.is_none_or(|job| agreed.queue.job(job).is_none_or(|job| job.spec.may_be_at(node)))
     }
 
     /// Removes the records of jobs that the cluster has forgotten, and of attempts that others have followed; the last

@@ -13,7 +13,7 @@ use crate::agent::access::Caller;
 use crate::agent::protocol::{PeerRequest, PeerResponse};
 use crate::api::jobs::{JobResponse, Output};
 use jobs::output::{self, Piece, Stream};
-use jobs::signal::{self, Groups};
+use jobs::signal;
 
 /// An attempt whose output is read.
 struct Attempt {
@@ -158,7 +158,7 @@ impl Jobs {
             .collect();
         if running.is_empty() {
             let (why, next) = if job.is_over() {
-                ("it is over", "see homing jobs --all")
+                ("it is over", "see homing jobs --all; homing cancel ends what it has left running")
             } else {
                 ("nothing of it runs", "end what waits: homing cancel")
             };
@@ -166,12 +166,9 @@ impl Jobs {
         }
         let mut failures = Vec::new();
         let mut asked = Vec::new();
-        // Looked at once for a whole array.
-        let mut groups = None;
         for (task, attempt, node) in running {
             if node == self.me.id {
-                let groups = groups.get_or_insert_with(signal::groups);
-                failures.extend(self.signal_among(groups, (task, attempt), signal, caller.uid).err());
+                failures.extend(self.signal_here(task, attempt, signal, caller.uid).err());
             } else {
                 let request = PeerRequest::Signal { task, attempt, signal, by: caller.uid };
                 asked.push((context.peers.connection(node), context.peers.name_of(node), request));
@@ -209,22 +206,12 @@ impl Jobs {
         signal: i32,
         by: u32,
     ) -> Result<(), String> {
-        self.signal_among(&signal::groups(), (task, attempt), signal, by)
-    }
-
-    fn signal_among(
-        &self,
-        groups: &Groups,
-        (task, attempt): (TaskId, u32),
-        signal: i32,
-        by: u32,
-    ) -> Result<(), String> {
         self.check_owner(task, by)?;
         let signal = Signal::from_named_raw(signal).ok_or_else(|| format!("there is no signal {signal}"))?;
         let record = Record::of(&self.dir, task, attempt);
         let started = record.started().map_err(|error| format!("cannot read its record: {error}"))?;
         let started = started.filter(|started| started.process().is_some()).ok_or("it does not run")?;
-        signal::send(&started, signal, by, groups)
+        signal::send(&started, signal, by)
     }
 
     /// A node may say who its users are to the jobs that were submitted there; a server is believed in any case.
@@ -237,7 +224,7 @@ impl Jobs {
         Err("ask where the job was submitted, or at a server".into())
     }
 
-    fn check_owner(&self, task: TaskId, by: u32) -> Result<(), String> {
+    pub(super) fn check_owner(&self, task: TaskId, by: u32) -> Result<(), String> {
         let agreed = self.agreed();
         let job = agreed.queue.job(task.job).ok_or("its home does not know it")?;
         if by == 0 || by == job.owner.uid { Ok(()) } else { Err("it belongs to somebody else".into()) }

@@ -1,7 +1,9 @@
 //! Jobs as they are shown.
 
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
+use cluster::State as ClusterState;
 use cluster::queue::{End, Job, ProgramSpec, State, Task, TaskId};
 use machine::exit::Failure;
 use machine::proc;
@@ -9,6 +11,7 @@ use transport::NodeId;
 
 use super::{Context, Jobs};
 use crate::agent::access::Caller;
+use crate::agent::details::TaskUsage;
 use crate::agent::rights::Action;
 use crate::api::jobs::{JobResponse, JobRow, ROWS_MAX};
 use crate::view;
@@ -25,16 +28,18 @@ impl Jobs {
     ) -> Result<JobResponse, Failure> {
         let agreed = self.agreed();
         let rooms = self.rooms(context, &agreed);
+        let usage = self.current_usage(context, &agreed);
+        let row = |job: &Job, index| self.row(context, caller, (job, index), &rooms, &usage);
         let (mut rows, count) = match job {
             None => {
-                let shown: Vec<&Arc<Job>> = agreed.queue.jobs().filter(|job| all || !job.is_over()).collect();
+                let shown: Vec<&Arc<Job>> = agreed
+                    .queue
+                    .jobs()
+                    .filter(|job| all || !job.is_over() || of_job(&usage, job, None).next().is_some())
+                    .collect();
                 let skipped = shown.len().saturating_sub(ROWS_MAX);
                 // The newest matter most.
-                let rows: Vec<JobRow> = shown
-                    .iter()
-                    .skip(skipped)
-                    .map(|job| self.row(context, caller, job, None, &rooms))
-                    .collect();
+                let rows: Vec<JobRow> = shown.iter().skip(skipped).map(|job| row(job, None)).collect();
                 (rows, shown.len())
             }
             Some(text) => {
@@ -42,12 +47,10 @@ impl Jobs {
                 match (index, job.spec.array) {
                     (None, Some(array)) => {
                         let indices = std::iter::successors(Some(array.first()), |index| array.next(*index));
-                        let rows = indices
-                            .take(ROWS_MAX)
-                            .map(|index| self.row(context, caller, &job, Some(index), &rooms));
+                        let rows = indices.take(ROWS_MAX).map(|index| row(&job, Some(index)));
                         (rows.collect(), job.count() as usize)
                     }
-                    _ => (vec![self.row(context, caller, &job, index, &rooms)], 1),
+                    _ => (vec![row(&job, index)], 1),
                 }
             }
         };
@@ -63,17 +66,30 @@ impl Jobs {
         job: &Job,
         index: Option<u32>,
     ) -> JobResponse {
-        let rooms = self.rooms(context, &self.agreed());
-        JobResponse::Row(Box::new(self.row(context, caller, job, index, &rooms)))
+        let agreed = self.agreed();
+        let (rooms, usage) = (self.rooms(context, &agreed), self.current_usage(context, &agreed));
+        JobResponse::Row(Box::new(self.row(context, caller, (job, index), &rooms, &usage)))
+    }
+
+    /// Returns the usage that matches the queue: from the task's home, of its last attempt, and before or after its end.
+    fn current_usage<'a>(&'a self, context: &'a Context<'_>, state: &ClusterState) -> UsageByTask<'a> {
+        let is_current = |(home, usage): &(NodeId, &TaskUsage)| {
+            let task = state.queue.job(usage.task.job).and_then(|job| job.touched(usage.task.index));
+            task.is_some_and(|task| {
+                (task.state.last_node(), task.attempt, task.state.end().is_some())
+                    == (Some(*home), usage.attempt, usage.is_over)
+            })
+        };
+        self.all_usage(context).filter(is_current).map(|(_, usage)| (usage.task, usage)).collect()
     }
 
     fn row(
         &self,
         context: &Context<'_>,
         caller: Caller,
-        job: &Job,
-        index: Option<u32>,
+        (job, index): (&Job, Option<u32>),
         rooms: &[Room],
+        usage: &UsageByTask<'_>,
     ) -> JobRow {
         // One task speaks for itself; an array is shown by its counts.
         let one = index.or_else(|| job.spec.array.is_none().then_some(0));
@@ -85,14 +101,33 @@ impl Jobs {
             _ => None,
         };
         let (started_unix_ms, ended_unix_ms) = times(job, one, task);
+        let usage: Vec<&TaskUsage> = of_job(usage, job, one).collect();
+        let sum =
+            |part: fn(&TaskUsage) -> u64| usage.iter().map(|usage| part(usage)).reduce(u64::saturating_add);
+        let mut seen = HashSet::new();
+        let nodes = usage
+            .iter()
+            .flat_map(|usage| &usage.nodes)
+            .filter(|node| seen.insert(**node))
+            .take(NODES_NAMED_MAX);
+        let nodes: Vec<String> = nodes.map(|node| context.peers.name_of_number(*node)).collect();
+        let may_read = caller.may(Action::ReadCommand, job.owner.uid);
+        let note = Some(self.note_of(context, job, one, task, end, rooms)).filter(|note| !note.is_empty());
+        // The obstacle can name the owner's files.
+        let hold = self.hold_of(context, job).filter(|_| may_read && end.is_none());
+        let notes = note.into_iter().chain(hold).chain(usage_notes(job, &usage));
+        let place = |(home, pid)| match usage.first().filter(|usage| usage.processes > 1).and(nodes.first()) {
+            Some(busiest) => busiest.clone(),
+            None => self.place_of(context, home, pid),
+        };
         JobRow {
             id: index.map_or_else(|| job.id.to_string(), |index| job.label(index)),
             name: job.spec.name.clone(),
-            command: command(job, one, caller.may(Action::ReadCommand, job.owner.uid)),
+            command: command(job, one, may_read),
             user: proc::user_name(job.owner.uid),
             state: word(job, one, task, end).into(),
             home: home.map(|home| context.peers.name_of(home)),
-            at: home.zip(pid).map(|(home, pid)| self.place_of(context, home, pid)),
+            at: home.zip(pid).map(place),
             pid,
             array: job.spec.array.filter(|_| index.is_none()).map(|array| array.to_string()),
             waiting: job.waiting_count(),
@@ -104,11 +139,25 @@ impl Jobs {
             memory_bytes: job.spec.memory_bytes,
             attempt: task.map_or(0, |task| task.attempt),
             code: end.map(|end| end.code()),
-            note: self.note_of(context, job, one, task, end, rooms),
+            note: notes.collect::<Vec<_>>().join("; "),
             submitted_unix_ms: job.at_unix_ms,
             started_unix_ms,
             ended_unix_ms,
+            memory_limit_bytes: job.spec.memory_limit_bytes(),
+            processes: usage.iter().fold(0, |sum, usage| usage.processes.saturating_add(sum)),
+            cpu_time_ms: sum(|usage| usage.cpu_ms),
+            memory_used_bytes: sum(|usage| usage.memory_bytes),
+            nodes,
         }
+    }
+
+    /// Returns why the tasks of a job cannot leave their home, if one has reported that.
+    fn hold_of(&self, context: &Context<'_>, job: &Job) -> Option<String> {
+        let told = context.peers.members.iter().filter_map(|member| context.peers.details(member.id));
+        let mut told =
+            told.flat_map(|details| &details.immobile).filter(|(id, _)| *id == job.id).map(|(_, why)| why);
+        let why = self.usage.immobile.get(&job.id).or_else(|| told.next())?;
+        Some(format!("cannot migrate: {}", view::shorten(why)))
     }
 
     /// Why it waits, or how it ended.
@@ -181,6 +230,30 @@ impl Jobs {
     }
 }
 
+type UsageByTask<'a> = BTreeMap<TaskId, &'a TaskUsage>;
+
+fn of_job<'a>(
+    usage: &'a UsageByTask<'_>,
+    job: &Job,
+    one: Option<u32>,
+) -> impl Iterator<Item = &'a TaskUsage> {
+    let task = |index| TaskId { job: job.id, index };
+    usage.range(task(one.unwrap_or(0))..=task(one.unwrap_or(u32::MAX))).map(|(_, usage)| *usage)
+}
+
+fn usage_notes(job: &Job, usage: &[&TaskUsage]) -> impl Iterator<Item = String> {
+    let reserved_bytes = job.spec.memory_bytes;
+    let most_bytes = usage.iter().filter(|usage| !usage.is_over).map(|usage| usage.memory_bytes).max();
+    let exceeded = most_bytes.filter(|bytes| reserved_bytes > 0 && *bytes > reserved_bytes).map(|bytes| {
+        let subject = if usage.len() > 1 { "a task uses" } else { "uses" };
+        format!("{subject} {}, more than the {} it reserved", proc::mib(bytes), proc::mib(reserved_bytes))
+    });
+    let left: u64 = usage.iter().filter(|usage| usage.is_over).map(|usage| u64::from(usage.processes)).sum();
+    let left =
+        (left > 0).then(|| format!("{left} process{} left running", if left == 1 { "" } else { "es" }));
+    exceeded.into_iter().chain(left)
+}
+
 fn word(job: &Job, one: Option<u32>, task: Option<&Task>, end: Option<&End>) -> &'static str {
     match (end, task.map(|task| &task.state)) {
         (Some(end), _) => end.word(),
@@ -216,6 +289,9 @@ fn command(job: &Job, one: Option<u32>, in_full: bool) -> String {
     let first = words.first().and_then(|word| word.split_whitespace().next()).unwrap_or_default();
     view::shorten(first.rsplit('/').next().unwrap_or(first))
 }
+
+/// Nodes that a row names; an answer with all rows must fit a frame.
+const NODES_NAMED_MAX: usize = 8;
 
 /// Jobs that a note names.
 const JOBS_NAMED_MAX: usize = 5;

@@ -8,7 +8,7 @@ use tui::model::NodeState;
 
 use super::{Context, Jobs};
 use crate::agent::protocol::NodeSample;
-use jobs::room::{self, Room, Size};
+use jobs::room::{self, Program, Room, Size};
 use machine::proc::unix_ms;
 
 /// The first job of which nothing runs since it finds too few free cores.
@@ -87,15 +87,19 @@ impl Jobs {
         });
         let mut rooms: Vec<Room> = std::iter::once(own).chain(others).collect();
         rooms.iter_mut().for_each(|room| room.is_drained = agreed.drains.get(room.id).is_some());
-        let taken = agreed.queue.active().filter_map(|(_, job, task)| Some((job, task.state.node()?)));
-        taken.for_each(|(job, home)| room::take_at(home, &job.spec, &mut rooms));
-        for (id, _) in self.own.iter().filter(|(_, own)| own.busy) {
-            let Some(job) = agreed.queue.job(id.job) else { continue };
-            let is_agreed = job.touched(id.index).is_some_and(|task| task.state.node().is_some());
-            if !is_agreed {
-                room::take_at(self.me.id, &job.spec, &mut rooms);
-            }
+        for room in &mut rooms {
+            let told = context.peers.details(room.id).into_iter().flat_map(|details| &details.immobile);
+            let own = self.usage.immobile.keys().filter(|_| room.id == self.me.id);
+            let jobs = told.map(|(job, _)| job).chain(own).filter_map(|job| agreed.queue.job(*job));
+            room.immobile = jobs.map(|job| Program::of(&job.spec)).collect();
         }
+        let taken = agreed.queue.active().filter_map(|(_, job, task)| Some((task.state.node()?, &job.spec)));
+        let being_taken = self.own.iter().filter(|(_, own)| own.busy).filter_map(|(id, _)| {
+            let job = agreed.queue.job(id.job)?;
+            let is_committed = job.touched(id.index).is_some_and(|task| task.state.node().is_some());
+            (!is_committed).then_some((self.me.id, &job.spec))
+        });
+        room::charge_running(taken.chain(being_taken).collect(), &mut rooms);
         rooms
     }
 }

@@ -42,7 +42,7 @@ impl Agent {
     ) -> Result<Option<(Process, Order)>, Failure> {
         let process = self.find(request.pid, caller)?;
         let agreed = self.consensus.state();
-        let may_be_at = |pid, node: &str| self.jobs.may_be_at(&agreed, pid, node);
+        let may_be_at = |node: &str| self.programs.may_be_at(&agreed, process.pid, node);
         let order = self.moves.check(&process, request, &self.programs, &self.peers, may_be_at)?;
         Ok(order.map(|order| (process, order)))
     }
@@ -53,8 +53,12 @@ impl Agent {
             && let Some(moving) = self.moves.under_way.get(&ticket)
         {
             let (pid, start_ticks) = moving.cause.first;
+            let is_dry_run = moving.mover.order().dry_run;
             let socket = self.programs.nursery.home_socket(pid, start_ticks);
             tokio::spawn(introduce(socket, self.events.clone()));
+            if !is_dry_run {
+                self.update_splitting_of(self.programs.own_process((pid, start_ticks)));
+            }
         }
         let allow_root = self.programs.nursery.allow_root;
         let actions = self.moves.step(ticket, self.started.elapsed(), event, allow_root);
@@ -78,7 +82,12 @@ impl Agent {
         reason: Option<String>,
     ) {
         if !order.dry_run {
-            self.programs.care.take(process);
+            if reason.is_none() {
+                self.programs.care.take(process);
+            }
+            if order.from == order.home {
+                self.measure_copies(process.pid);
+            }
             if let Some(reply) = &reply {
                 let (from, to) = (order.from.clone(), order.to.clone());
                 let text = format!("{} {}: moving {from} -> {to}", order.pid, process.comm);
@@ -90,7 +99,7 @@ impl Agent {
         }
         let (first, command) = (self.programs.first_of(process), process.comm.clone());
         let id = self.programs.own_process(first);
-        let was_pinned = (reason.is_none() && !order.dry_run).then(|| self.programs.is_pinned(&id));
+        let was_pinned = (reason.is_none() && !order.dry_run).then(|| self.programs.has_own_pin(&id));
         if was_pinned.is_some() {
             // Now: an agent that is started during the move does not know who wanted it.
             self.programs.pin(&id, true);

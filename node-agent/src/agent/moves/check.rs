@@ -11,8 +11,8 @@ use crate::api::{MoveRequest, Reason, Target};
 use crate::mover::Order;
 
 impl Moves {
-    /// What a mover is to do; `None` if the process is there already. `may_be_at` tells whether the job of the process with
-    /// this pid, if it has one, was submitted to be at that node.
+    /// What a mover is to do; `None` if the process is there already. `may_be_at` tells whether the job of the
+    /// process, if it has one, was submitted to be at that node.
     ///
     /// # Errors
     /// Why it may not, or cannot, move there now.
@@ -22,7 +22,7 @@ impl Moves {
         request: &MoveRequest,
         programs: &Programs,
         peers: &Peers,
-        may_be_at: impl Fn(u32, &str) -> bool,
+        may_be_at: impl Fn(&str) -> bool,
     ) -> Result<Option<Order>, Failure> {
         let (nursery, pid) = (&programs.nursery, request.pid);
         let home = nursery.node_name.clone();
@@ -41,7 +41,7 @@ impl Moves {
         if to != home {
             access::check_not_homing(process, &nursery.program, &home)?;
             access::check_root(process, &home, nursery.allow_root)?;
-            if !may_be_at(first.0, &to) {
+            if !may_be_at(&to) {
                 let why = "its job was submitted not to be there";
                 return Err(Failure::new(ExitCode::Refused, what(), why));
             }

@@ -3,8 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use machine::config::{CAME_HOME_FILE, KNOWN_LOST_FILE, LOST_FILE};
+use machine::config::{CAME_HOME_FILE, CPU_TIME_FILE, KNOWN_LOST_FILE, LOST_FILE};
 use machine::proc;
+use transport::wire;
+use wardens::control::CpuTime;
 
 use super::Nursery;
 
@@ -35,6 +37,21 @@ impl Nursery {
         };
         self.files(KNOWN_LOST_FILE).filter_map(take).for_each(drop);
         self.files(LOST_FILE).filter_map(take).collect()
+    }
+
+    /// Returns the CPU times that guest wardens have published, each with whether it is final. A final one is returned once.
+    #[must_use]
+    pub(in crate::agent) fn cpu_times(&self) -> Vec<(CpuTime, bool)> {
+        let read = |path: PathBuf| {
+            // A warden writes the file for the last time before it removes its socket.
+            let is_final = !path.with_extension("sock").exists();
+            let bytes = fs::read(&path).ok()?;
+            if is_final {
+                fs::remove_file(&path).ok()?;
+            }
+            Some((wire::decode(&bytes).ok()?, is_final))
+        };
+        self.files(CPU_TIME_FILE).filter_map(read).collect()
     }
 
     /// Programs that have come home by themselves since the last look. Each is told once, as above.

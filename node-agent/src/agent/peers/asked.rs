@@ -38,6 +38,15 @@ impl Agent {
                 self.peers.entry(id).heard(report.bounded(), unix_ms());
                 PeerResponse::Noted
             }
+            PeerRequest::Details(details) => {
+                self.on_details(id, *details);
+                PeerResponse::Noted
+            }
+            PeerRequest::EndLeftovers { job, index, by } => {
+                let ended = self.jobs.end_leftovers_for(id, job, index, by);
+                tokio::spawn(async move { reply.send(PeerResponse::LeftoversEnded(ended.await)) });
+                return;
+            }
             PeerRequest::Ports(listing) => {
                 if let Some(ports) = &self.ports {
                     ports.registrar.hear(id, listing);

@@ -11,6 +11,7 @@ use tui::model::EventLevel;
 
 use super::passage::ECHOES;
 use super::{DialError, Peer, REMOVED, ask, facts};
+use crate::agent::details::MANAGES_TREES;
 use crate::agent::flows::{TELLS_ENDS, TELLS_LENT_ENDS};
 use crate::agent::identity::Presence;
 use crate::agent::jobs::Jobs;
@@ -83,6 +84,7 @@ impl Agent {
             .with(HAS_PORTS, &true)
             .with(TELLS_ENDS, &true)
             .with(TELLS_LENT_ENDS, &true)
+            .with(MANAGES_TREES, &true)
     }
 
     pub(in crate::agent) fn on_hello(&mut self, id: NodeId, hello: Hello) {

@@ -253,11 +253,11 @@ impl Peers {
     }
 
     /// Who is to hear of this node in this second: everybody in a small cluster, the next ones in a large one.
-    pub(super) fn next_in_turn(&mut self) -> Vec<Connection> {
+    pub(super) fn next_in_turn(&mut self) -> Vec<(NodeId, Connection)> {
         let connected: Vec<NodeId> = self.connections().map(|(id, _)| id).collect();
         let turn = behind(&connected, self.last_told);
         self.last_told = turn.last().copied();
-        turn.into_iter().filter_map(|id| self.connection(id).ok()).collect()
+        turn.into_iter().filter_map(|id| Some((id, self.connection(id).ok()?))).collect()
     }
 
     /// How many seconds it takes until everybody's turn has come.

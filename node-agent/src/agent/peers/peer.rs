@@ -8,7 +8,7 @@ use transport::Facts;
 use transport::endpoint::Connection;
 
 use super::dialling::DialError;
-use crate::agent::protocol::{Machine, Report};
+use crate::agent::protocol::{Details, Machine, Report};
 
 /// What is known of one other node.
 #[derive(Debug)]
@@ -30,6 +30,10 @@ pub(in crate::agent) struct Peer {
     /// None before it has told them.
     pub(in crate::agent) facts: Facts,
     pub(in crate::agent) report: Option<Report>,
+    /// Its last details, and when they arrived.
+    pub(in crate::agent) details: Option<(Details, Instant)>,
+    /// The last details that it was sent were not empty.
+    pub(in crate::agent) was_sent_details: bool,
     /// Where it said to be, and spoke from, when that was last looked into.
     pub(in crate::agent) looked_back: Option<(SocketAddr, IpAddr)>,
     /// It holds the cluster's authority.
@@ -63,6 +67,8 @@ impl Peer {
             machine: None,
             facts: Facts::default(),
             report: None,
+            details: None,
+            was_sent_details: false,
             looked_back: None,
             signs: false,
             load_history: Vec::new(),

@@ -1,10 +1,11 @@
-//! The processes in this node's care: started by `homing run` or moved at least once.
+//! The managed processes of this node: those of [runs](super::runs), and those that were moved or pinned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::time::Instant;
 
 use machine::config::{self, ConfigError};
+use machine::mark::Mark;
 use machine::proc::{self, Process};
 use serde::{Deserialize, Serialize};
 
@@ -13,11 +14,14 @@ use serde::{Deserialize, Serialize};
 pub(in crate::agent) struct Care {
     file: PathBuf,
     processes: BTreeMap<u32, Cared>,
+    /// Number of processes by user.
+    counts: HashMap<u32, usize>,
     looks: u32,
+    is_unsaved: bool,
 }
 
 /// One process in care.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::agent) struct Cared {
     /// Tells it from a later process of the same pid.
     pub(in crate::agent) start_ticks: u64,
@@ -33,6 +37,17 @@ pub(in crate::agent) struct Cared {
     /// It stays where it is until somebody says otherwise.
     #[serde(default)]
     pub(in crate::agent) pinned: bool,
+    /// When it was pinned. Children that it has started since stay with it.
+    #[serde(default)]
+    pub(in crate::agent) pinned_ticks: u64,
+    #[serde(default)]
+    pub(in crate::agent) run: Option<Mark>,
+    /// Memory that it shared with other processes until a migration made it a private copy.
+    #[serde(default)]
+    pub(in crate::agent) copied_bytes: u64,
+    /// A scan has found it, and would find it again, so it is not saved.
+    #[serde(skip)]
+    is_transient: bool,
     #[serde(skip)]
     seen: Option<Reading>,
 }
@@ -46,6 +61,8 @@ pub(in crate::agent) struct Reading {
     pub(in crate::agent) read_at: Instant,
     /// Looks since there was news.
     rests: u32,
+    /// Consecutive readings in which it ran or waited for a core.
+    pub(in crate::agent) busy_looks: u32,
     /// Until when it is known to have done nothing.
     pub(in crate::agent) rested_until: Option<Instant>,
 }
@@ -64,7 +81,7 @@ impl Care {
     /// When the file is there but unusable.
     pub(in crate::agent) fn load(file: PathBuf) -> Result<Care, ConfigError> {
         let processes: BTreeMap<u32, Cared> = config::read_json(&file)?.unwrap_or_default();
-        let mut care = Care { file, processes, looks: 0 };
+        let mut care = Care { file, processes, counts: HashMap::new(), looks: 0, is_unsaved: false };
         care.look();
         for (pid, known) in &mut care.processes {
             known.command_line =
@@ -75,16 +92,37 @@ impl Care {
 
     /// Takes a process into care, or looks again at one that is: `run` registers before it becomes the program.
     pub(in crate::agent) fn take(&mut self, process: &Process) {
-        let command_line = proc::command_line(process);
-        let known = self.processes.get(&process.pid).filter(|known| known.start_ticks == process.start_ticks);
-        let (last_pause_us, moves) = known.map_or((None, 0), |known| (known.last_pause_us, known.moves));
-        let pinned = known.is_some_and(|known| known.pinned);
-        let (start_ticks, uid) = (process.start_ticks, process.uids[0]);
-        let cared = Cared { start_ticks, uid, command_line, last_pause_us, moves, pinned, seen: None };
-        if self.processes.len() < CARED_MAX || self.processes.contains_key(&process.pid) {
-            self.processes.insert(process.pid, cared);
+        self.take_into(process, None);
+    }
+
+    /// Like [`Care::take`], and puts the process into `run` if one is given.
+    pub(in crate::agent) fn take_into(&mut self, process: &Process, run: Option<Mark>) {
+        if let Some(known) = self.entry(process) {
+            (known.run, known.is_transient, known.seen) = (run.or(known.run), false, None);
             self.save();
         }
+    }
+
+    /// Manages a descendant of a run. Returns false if its user has no room for it.
+    pub(in crate::agent) fn take_descendant(&mut self, process: &Process, run: Mark) -> bool {
+        let Some(known) = self.entry(process) else { return false };
+        known.run = Some(run);
+        known.look(process.pid, 0);
+        true
+    }
+
+    fn entry(&mut self, process: &Process) -> Option<&mut Cared> {
+        let (start_ticks, uid) = (process.start_ticks, process.uids[0]);
+        if self.get(process.pid).is_none_or(|known| known.start_ticks != start_ticks) {
+            if !self.has_room_for(uid) {
+                return None;
+            }
+            *self.counts.entry(uid).or_default() += 1;
+            self.processes.insert(process.pid, Cared { start_ticks, is_transient: true, ..Cared::default() });
+        }
+        let known = self.processes.get_mut(&process.pid)?;
+        (known.uid, known.command_line) = (uid, proc::command_line(process));
+        Some(known)
     }
 
     /// Reads again the command line of a process that is at home: it may have become another program.
@@ -93,7 +131,7 @@ impl Care {
         let command_line = proc::command_line(process);
         if known.command_line != command_line || known.uid != process.uids[0] {
             (known.command_line, known.uid) = (command_line, process.uids[0]);
-            self.save();
+            self.is_unsaved |= !known.is_transient;
         }
     }
 
@@ -102,14 +140,25 @@ impl Care {
         if let Some(known) = self.processes.get_mut(&pid) {
             known.last_pause_us = Some(pause_us);
             known.moves += 1;
-            self.save();
+            // Workers leave in bursts, and each save waits for the disk.
+            match std::mem::take(&mut known.is_transient) {
+                true => self.is_unsaved = true,
+                false => self.save(),
+            }
+        }
+    }
+
+    /// Records how much memory a process shared with others when it left home.
+    pub(in crate::agent) fn note_copied(&mut self, pid: u32, bytes: u64) {
+        if let Some(known) = self.processes.get_mut(&pid).filter(|known| known.copied_bytes < bytes) {
+            (known.copied_bytes, known.is_transient, self.is_unsaved) = (bytes, false, true);
         }
     }
 
     /// Notes whether a process stays where it is.
     pub(in crate::agent) fn pin(&mut self, pid: u32, pinned: bool) {
         if let Some(known) = self.processes.get_mut(&pid).filter(|known| known.pinned != pinned) {
-            known.pinned = pinned;
+            (known.pinned, known.pinned_ticks, known.is_transient) = (pinned, proc::now_ticks(), false);
             self.save();
         }
     }
@@ -117,9 +166,24 @@ impl Care {
     /// Looks at all of them, and drops what is no longer there.
     pub(in crate::agent) fn look(&mut self) {
         self.looks = self.looks.wrapping_add(1);
-        let (looks, before) = (self.looks, self.processes.len());
-        self.processes.retain(|pid, known| known.look(*pid, looks.wrapping_add(*pid)));
-        if self.processes.len() != before {
+        let mut parents = Vec::new();
+        self.processes.retain(|pid, known| {
+            let lives = known.look(*pid, self.looks.wrapping_add(*pid));
+            if !lives {
+                self.is_unsaved |= !known.is_transient;
+                parents.extend(known.seen.as_ref().map(|seen| seen.process.parent));
+            }
+            lives
+        });
+        // The CPU time of a process that has ended continues in the account of its parent.
+        for pid in parents {
+            if let Some(parent) = self.processes.get_mut(&pid).filter(|known| known.is_at_rest()) {
+                parent.look(pid, 0);
+            }
+        }
+        self.counts.clear();
+        self.processes.values().for_each(|known| *self.counts.entry(known.uid).or_default() += 1);
+        if self.is_unsaved {
             self.save();
         }
     }
@@ -142,14 +206,35 @@ impl Care {
         self.processes.keys().copied().collect()
     }
 
-    fn save(&self) {
-        if let Err(error) = config::write_json(&self.file, &self.processes) {
+    /// Iterates over all managed processes.
+    pub(in crate::agent) fn iter(&self) -> impl Iterator<Item = (u32, &Cared)> {
+        self.processes.iter().map(|(pid, known)| (*pid, known))
+    }
+
+    /// Returns whether another process of this user can be managed.
+    pub(in crate::agent) fn has_room_for(&self, uid: u32) -> bool {
+        self.processes.len() < CARED_MAX && self.counts.get(&uid).is_none_or(|count| *count < PER_USER_MAX)
+    }
+
+    /// Iterates over the users who have no room for another process.
+    pub(in crate::agent) fn full_users(&self) -> impl Iterator<Item = u32> {
+        self.counts.keys().copied().filter(|uid| !self.has_room_for(*uid))
+    }
+
+    fn save(&mut self) {
+        self.is_unsaved = false;
+        let saved: BTreeMap<u32, &Cared> = self.iter().filter(|(_, known)| !known.is_transient).collect();
+        if let Err(error) = config::write_json(&self.file, &saved) {
             tracing::warn!("processes in care are not remembered over a restart: {error}");
         }
     }
 }
 
 impl Cared {
+    fn is_at_rest(&self) -> bool {
+        self.seen.as_ref().is_some_and(|seen| !seen.is_news())
+    }
+
     /// False if it has ended. Hundreds may be there that wait for something: nobody is asked twice what cannot have changed.
     fn look(&mut self, pid: u32, turn: u32) -> bool {
         if let Some(seen) =
@@ -173,7 +258,9 @@ impl Cared {
             Some(seen) => (seen.rests + 1, Some(read_at)),
             None => (0, self.seen.as_ref().and_then(|seen| seen.rested_until)),
         };
-        self.seen = Some(Reading { stat, process, read_at, rests, rested_until });
+        let before = self.seen.as_ref().map_or(0, |seen| seen.busy_looks);
+        let busy_looks = if wants_to_run(&stat) { before.saturating_add(1) } else { 0 };
+        self.seen = Some(Reading { stat, process, read_at, rests, busy_looks, rested_until });
         true
     }
 }
@@ -191,69 +278,11 @@ const LOOKS_AT_REST: u32 = 4;
 /// One look in so many is in full: a process may have become another user's in less than a clock tick.
 const LOOKS_IN_FULL: u32 = 32;
 
-/// Processes in care per node.
-const CARED_MAX: usize = 1024;
+/// Managed processes per node.
+const CARED_MAX: usize = 16_384;
+
+/// Managed processes of one user per node.
+pub(in crate::agent) const PER_USER_MAX: usize = 1024;
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_restarted_agent_knows_the_living() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("care.json");
-        let own = proc::process(std::process::id()).unwrap();
-        let mut sleeper = std::process::Command::new("sleep").arg("60").spawn().unwrap();
-        let mut care = Care::load(file.clone()).unwrap();
-        care.take(&own);
-        care.take(&proc::process(sleeper.id()).unwrap());
-        care.moved(own.pid, 12);
-        assert_eq!(Care::load(file.clone()).unwrap().pids().len(), 2);
-        sleeper.kill().unwrap();
-        sleeper.wait().unwrap();
-        let again = Care::load(file).unwrap();
-        assert_eq!(again.pids(), [own.pid]);
-        assert_eq!(again.get(own.pid).unwrap().last_pause_us, Some(12));
-        assert_eq!(again.get(own.pid).unwrap().moves, 1);
-        assert_eq!(again.get(own.pid).unwrap().command_line, proc::command_line(&own));
-    }
-
-    #[test]
-    fn who_has_rested_for_long_is_seen_to_become_another_program() {
-        use std::process::{Command, Stdio};
-
-        let dir = tempfile::tempdir().unwrap();
-        let mut care = Care::load(dir.path().join("care.json")).unwrap();
-        let mut command = Command::new("sh");
-        let mut shell = command.args(["-c", "read x; exec sleep 60"]).stdin(Stdio::piped()).spawn().unwrap();
-        let pid = shell.id();
-        care.take(&proc::process(pid).unwrap());
-        let rests = |care: &Care| care.seen(pid).is_some_and(|seen| !seen.is_news());
-        while !rests(&care) {
-            care.look();
-        }
-        (0..4 * LOOKS_IN_FULL).for_each(|_| care.look());
-        assert!(rests(&care));
-        drop(shell.stdin.take());
-        while care.seen(pid).unwrap().process.comm != "sleep" {
-            care.look();
-        }
-        shell.kill().unwrap();
-        shell.wait().unwrap();
-        (0..2).for_each(|_| care.look());
-        assert!(care.pids().is_empty());
-    }
-
-    #[test]
-    fn a_reused_pid_is_another_process() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut care = Care::load(dir.path().join("care.json")).unwrap();
-        let own = proc::process(std::process::id()).unwrap();
-        care.take(&own);
-        care.moved(own.pid, 12);
-        care.take(&Process { start_ticks: own.start_ticks + 1, ..own.clone() });
-        assert_eq!(care.get(own.pid).unwrap().moves, 0);
-        care.look();
-        assert_eq!(care.get(own.pid), None);
-    }
-}
+mod tests;

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use ipc_home::confinement::{Bounds, Profile};
 use machine::exit::{ExitCode, Failure};
+use machine::mark::Mark;
 use machine::proc::{self, Process};
 use tui::model::{Confined, ProcessRef, View};
 use wardens::confined;
@@ -16,7 +17,7 @@ impl Programs {
     ///
     /// # Errors
     /// When it could not be held where it is, or nothing can be written down.
-    pub(in crate::agent) fn confine(&self, process: &Process, profile: Profile) -> Result<(), Failure> {
+    pub(in crate::agent) fn confine(&mut self, process: &Process, profile: Profile) -> Result<(), Failure> {
         let what = || format!("cannot confine it to {}", profile.name());
         let failed = |error: std::io::Error| Failure::new(ExitCode::NotStarted, what(), error);
         let directory = fs::read_link(format!("/proc/{}/cwd", process.pid)).map_err(failed)?;
@@ -27,7 +28,9 @@ impl Programs {
             let next = "start it in a directory of its own, below your home directory";
             return Err(Failure::new(ExitCode::NotStarted, what(), why).next(next));
         }
-        confined::remember(&self.nursery.dir, process.pid, &bounds).map_err(failed)
+        confined::remember(&self.nursery.dir, process.pid, &bounds).map_err(failed)?;
+        self.runs.update(Mark::new(process.pid, process.start_ticks), |run| run.confine(&bounds));
+        Ok(())
     }
 
     /// How a process of this node is confined while it is away.

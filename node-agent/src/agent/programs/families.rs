@@ -21,6 +21,8 @@ pub(in crate::agent) struct Family {
     pub(in crate::agent) call_bytes_per_s: f32,
     /// Of a guest: the nodes at the other ends of its direct ways, with the round trips in a second.
     pub(in crate::agent) partners: Vec<(String, f64)>,
+    /// At home: the last value of `ToWarden::Split` that its warden was sent.
+    splits: Option<bool>,
     asked_at: Instant,
 }
 
@@ -34,6 +36,7 @@ impl Families {
                 calls_per_s: 0.0,
                 call_bytes_per_s: 0.0,
                 partners: Vec::new(),
+                splits: None,
                 asked_at: now,
             };
             self.0.insert(socket.to_owned(), family);
@@ -88,6 +91,11 @@ impl Families {
         if let Some(family) = self.0.get_mut(socket) {
             family.partners = partners;
         }
+    }
+
+    /// Records whether the family at this socket is to split. Returns whether its warden has yet to be sent that.
+    pub(in crate::agent) fn set_splits(&mut self, socket: &Path, splits: bool) -> bool {
+        self.0.get_mut(socket).is_none_or(|family| family.splits.replace(splits) != Some(splits))
     }
 
     /// The last word of the warden at this socket.

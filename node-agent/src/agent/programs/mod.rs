@@ -1,6 +1,8 @@
 //! The programs that this node has to do with: those whose home it is, wherever their bodies are, and its guests.
 
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Instant;
 
 use machine::exit::{ExitCode, Failure};
 use machine::proc::Process;
@@ -11,18 +13,35 @@ use crate::agent::access::{self, Caller};
 use crate::agent::nursery::Nursery;
 use crate::agent::peers::Peers;
 use care::Care;
+use descendants::Scanner;
 use families::Families;
+use inspection::Inspector;
+use runs::Runs;
+use stays::{AwayAccounts, GuestMeter};
 
 pub(super) mod care;
 pub(super) mod confine;
+pub(super) mod descendants;
 pub(super) mod families;
+pub(super) mod inspection;
+mod pins;
+pub(super) mod runs;
+mod splitting;
+pub(super) mod stays;
 pub(super) mod warden_news;
 
 /// What is known of them.
 #[derive(Debug)]
 pub(super) struct Programs {
-    /// Those that were started by `homing run` or have moved.
+    /// The managed processes.
     pub(super) care: Care,
+    pub(super) runs: Runs,
+    pub(super) scanner: Scanner,
+    pub(super) inspector: Inspector,
+    pub(super) away: AwayAccounts,
+    pub(super) guest_meter: GuestMeter,
+    /// Users who were told that they have too many managed processes.
+    full_users: HashSet<u32>,
     /// Those that have a warden here.
     pub(super) families: Families,
     /// Where their wardens are started and found.
@@ -30,8 +49,62 @@ pub(super) struct Programs {
 }
 
 impl Programs {
-    pub(super) fn new(nursery: Nursery, care: Care) -> Programs {
-        Programs { care, families: Families::default(), nursery: Arc::new(nursery) }
+    pub(super) fn new(nursery: Nursery, care: Care, runs: Runs) -> Programs {
+        Programs {
+            care,
+            runs,
+            scanner: Scanner::default(),
+            inspector: Inspector::default(),
+            away: AwayAccounts::default(),
+            guest_meter: GuestMeter::default(),
+            full_users: HashSet::new(),
+            families: Families::default(),
+            nursery: Arc::new(nursery),
+        }
+    }
+
+    /// Reads the managed processes and forgets what has ended. Returns the users who have just reached their limit.
+    pub(super) fn poll(&mut self) -> Vec<u32> {
+        self.care.look();
+        self.runs.retain(self.care.iter().filter_map(|(_, cared)| cared.run), Instant::now());
+        for status in self.families.homes().map(|family| &family.status) {
+            let run = status.processes.iter().find_map(|process| self.care.get(process.pid)?.run);
+            self.away.open(status.process, run);
+        }
+        self.away.close_old();
+        let known = std::mem::replace(&mut self.full_users, self.care.full_users().collect());
+        self.full_users.difference(&known).copied().collect()
+    }
+
+    /// Finds new descendants and inspects the processes at home.
+    pub(super) fn survey(&mut self) {
+        self.find_descendants();
+        let at_home =
+            self.plain_pids().into_iter().filter_map(|pid| Some((pid, &self.care.seen(pid)?.process)));
+        self.inspector.tick(&at_home.collect::<HashMap<_, _>>());
+    }
+
+    /// Returns the managed processes that run at home and are not about to leave.
+    pub(super) fn plain_pids(&self) -> Vec<u32> {
+        let statuses = || self.families.homes().map(|family| &family.status);
+        let members: HashSet<u32> =
+            statuses().flat_map(|status| &status.processes).map(|process| process.pid).collect();
+        // A warden lists a child that was born away only when it is next asked.
+        let wardens: HashSet<u32> = statuses().map(|status| status.pid).filter(|pid| *pid != 0).collect();
+        let is_deputy =
+            |pid: u32| self.care.seen(pid).is_some_and(|seen| wardens.contains(&seen.process.tracer));
+        self.care
+            .iter()
+            .map(|(pid, _)| pid)
+            .filter(|pid| !members.contains(pid) && !is_deputy(*pid))
+            .collect()
+    }
+
+    /// Returns why a managed process cannot leave its home, if that is known.
+    pub(super) fn hold(&self, pid: u32) -> Option<String> {
+        let privilege = self.care.seen(pid)?.process.privilege().filter(|_| !self.nursery.allow_root);
+        let hold = privilege.or_else(|| self.inspector.hold(pid))?;
+        self.families.of_home_pid(pid).is_none().then(|| hold.to_owned())
     }
 
     /// Finds a process of this node that the caller may move. `name_of_node` names the node of this machine that has a
@@ -99,16 +172,6 @@ impl Programs {
         std::iter::once(first.pid).filter(is_first).chain(others).collect()
     }
 
-    /// Whether a family stays where a person has put it.
-    pub(super) fn is_pinned(&self, first: &ProcessId) -> bool {
-        self.cared_of(first).iter().any(|pid| self.care.get(*pid).is_some_and(|cared| cared.pinned))
-    }
-
-    /// Notes whether it does.
-    pub(super) fn pin(&mut self, first: &ProcessId, stays: bool) {
-        self.cared_of(first).into_iter().for_each(|pid| self.care.pin(pid, stays));
-    }
-
     /// A process of this node has moved: its family is there at once, whatever its wardens have told before.
     pub(super) fn has_moved(&mut self, pid: u32, first: (u32, u64), command: &str, report: &MoveReport) {
         let first_process =
@@ -131,5 +194,6 @@ impl Programs {
         };
         self.families.moved(&self.nursery.home_socket(first.0, first.1), status);
         self.care.moved(pid, report.pause_us);
+        self.away.open(self.own_process(first), self.run_of(pid));
     }
 }

@@ -1,6 +1,6 @@
 //! What this node tells the others of itself, once a second.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Instant;
 
 use machine::proc;
@@ -159,7 +159,21 @@ impl Reporter {
 fn own_pids(programs: &Programs) -> Vec<u32> {
     let families = programs.families.homes().flat_map(|family| pids(&family.status));
     let others = families.filter(|pid| programs.care.get(*pid).is_none());
-    programs.care.pids().into_iter().chain(others).collect()
+    let mut pids: Vec<u32> = programs.care.pids().into_iter().chain(others).collect();
+    if pids.len() > view::PROCESSES_MAX {
+        // The list will be cut, so users take turns in it.
+        let mut counts = HashMap::new();
+        let mut turn = |pid| {
+            *counts
+                .entry(programs.care.get(pid).map(|cared| cared.uid))
+                .and_modify(|n| *n += 1)
+                .or_insert(0_u32)
+        };
+        let mut turns: Vec<(u32, u32)> = pids.iter().map(|pid| (turn(*pid), *pid)).collect();
+        turns.sort_unstable();
+        pids = turns.into_iter().take(view::PROCESSES_MAX).map(|(_, pid)| pid).collect();
+    }
+    pids
 }
 
 /// Where a process of this node is now, as far as its warden has told.

@@ -16,7 +16,7 @@ fn facts(home: NodeId, pid: u32) -> Facts {
         process,
         demand: 1.0,
         age_s: 10.0,
-        mem_mib: 1.0,
+        mem_mib: 100.0,
         dirty_mib_s: 0.0,
         calls_per_cpu_s: 0.0,
         peers: Vec::new(),

@@ -27,7 +27,7 @@ async fn the_table_holds_for_every_request() {
         let requests = [
             (Action::Use, Request::Move(MoveRequest { pid, to, dry_run: true, wait: true })),
             (Action::Use, Request::Why { pid, node: None }),
-            (Action::Use, Request::Register),
+            (Action::Use, Request::Register { alone: false }),
             (Action::Use, Request::Confine(ipc_home::confinement::Profile::Compute)),
             (Action::Use, Request::Pin { pid, stays: true }),
             (Action::Govern, Request::Leave),
@@ -51,7 +51,7 @@ async fn the_table_holds_for_every_request() {
             let listed = view.processes.iter().find(|process| process.pid == pid);
             let reads = listed.is_some_and(|process| process.command.contains(SECRET));
             let what = format!("{standing:?} {:?}", listed.map(|process| &process.command));
-            let response = || Response::Registered;
+            let response = || Response::Agreed;
             seen.push((what.clone(), Action::List.is_allowed(standing), listed.is_some(), response()));
             seen.push((what, Action::ReadCommand.is_allowed(standing), reads, response()));
         }

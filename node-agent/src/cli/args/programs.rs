@@ -22,6 +22,9 @@ pub struct RunArgs {
     /// the processor itself (OpenSSL, numpy, Go, Java) needs its own switch or may end there by SIGILL
     #[arg(long, value_name = "LEVEL", value_parser = values::level)]
     pub cpu_baseline: Option<Level>,
+    /// Manage this one process only, not the processes that it starts
+    #[arg(long)]
+    pub alone: bool,
     /// The program and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "CMD")]
     pub command: Vec<OsString>,
@@ -56,7 +59,7 @@ pub struct MoveArgs {
     /// Do not wait until the move is done
     #[arg(long, conflicts_with = "dry_run")]
     pub no_wait: bool,
-    /// Move what runs of a submitted job
+    /// Move all processes of a submitted job
     #[arg(short, long)]
     pub job: bool,
 }
@@ -87,7 +90,7 @@ pub struct TestloadArgs {
 /// `homing pin` and `unpin`.
 #[derive(Debug, Args)]
 pub struct PinArgs {
-    /// The process, by its PID at home
+    /// Any process of the run or job, by its PID at home
     pub pid: u32,
 }
 

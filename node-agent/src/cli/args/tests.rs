@@ -99,7 +99,6 @@ fn verbs_and_flags_are_understood() {
         "homing agent --cpus 0",
         "homing agent --speed fast",
         "homing dev --nodes 0",
-        "homing dev --balance --demo",
         "homing dev --nodes 33",
     ] {
         assert!(parse(bad).is_err(), "{bad}");

@@ -28,12 +28,15 @@ pub struct SubmitArgs {
     /// Start when these jobs are over, whether they fail or not
     #[arg(long, value_name = "JOB", value_delimiter = ',', value_parser = values::job)]
     pub after_any: Vec<String>,
-    /// Cores that a task keeps busy, 0 if it mostly waits [default: 1]
+    /// Cores that a task keeps busy, 0 if it mostly waits; it finds them in HOMING_CPUS [default: 1]
     #[arg(long, value_name = "N")]
     pub cpus: Option<u32>,
-    /// Memory that a task needs, such as 512M or 2G
+    /// Memory to reserve for a task, such as 512M or 2G
     #[arg(long, value_name = "SIZE")]
     pub mem: Option<Memory>,
+    /// Kill a task whose processes use more memory than this, on all nodes together
+    #[arg(long, value_name = "SIZE")]
+    pub mem_limit: Option<Memory>,
     /// The node where it starts and has its files, or `any` for one with room [default: this node]
     #[arg(long, value_name = "NODE|any", value_parser = values::node)]
     pub home: Option<String>,

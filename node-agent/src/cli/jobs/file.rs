@@ -32,6 +32,8 @@ pub(super) struct JobFile {
     #[serde(default)]
     pub(super) mem: Option<Parsed<Memory>>,
     #[serde(default)]
+    pub(super) mem_limit: Option<Parsed<Memory>>,
+    #[serde(default)]
     pub(super) home: Option<NodeName>,
     #[serde(default)]
     pub(super) node: Vec<NodeName>,

@@ -70,8 +70,12 @@ pub(super) async fn cancel(common: &Common, args: SomeJobs) -> Result<(), Failur
     each(common, args.jobs, Effect::Lasts, |job| JobRequest::Cancel { job }).await
 }
 
-/// The processes of a job that run and have their home here.
-pub(super) async fn pids(common: &Common, client: &mut Client, job: &str) -> Result<Vec<u32>, Failure> {
+/// The tasks of a job that run and have their home here: their names, and the PIDs of their programs.
+pub(super) async fn running_here(
+    common: &Common,
+    client: &mut Client,
+    job: &str,
+) -> Result<Vec<(String, u32)>, Failure> {
     let here = super::show::view(client, false).await?.node;
     let list = JobRequest::List { job: Some(job.to_owned()), all: false };
     let (rows, more) = match ask(client, list).await? {
@@ -80,7 +84,7 @@ pub(super) async fn pids(common: &Common, client: &mut Client, job: &str) -> Res
     };
     let running: Vec<&JobRow> = rows.iter().filter(|row| row.pid.is_some()).collect();
     let own = running.iter().filter(|row| row.home.as_ref() == Some(&here));
-    let pids: Vec<u32> = own.filter_map(|row| row.pid).collect();
+    let pids: Vec<(String, u32)> = own.filter_map(|row| Some((row.id.clone(), row.pid?))).collect();
     if more > 0 {
         talk(common, &format!("{more} more tasks of {job} were not looked at; name them, such as {job}_7"));
     }

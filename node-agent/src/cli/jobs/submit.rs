@@ -90,7 +90,15 @@ fn describe(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
         ..plain
     };
     let owner = Owner { uid: 0, gid: 0, groups: Vec::new() };
-    Ok(NewJob { owner, spec, usual_home: args.home.is_none(), after: args.after, after_any: args.after_any })
+    let memory_limit_bytes = args.mem_limit.map(|limit| limit.in_bytes(common));
+    Ok(NewJob {
+        owner,
+        spec,
+        usual_home: args.home.is_none(),
+        memory_limit_bytes,
+        after: args.after,
+        after_any: args.after_any,
+    })
 }
 
 /// Takes from a job file what no flag says; what it runs and its variables.
@@ -105,6 +113,7 @@ fn fill(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, Vec<(Bytes, Bytes
     args.priority = args.priority.or(file.priority.and_then(|priority| u8::try_from(priority.0).ok()));
     args.cpus = args.cpus.or(file.cpus);
     args.mem = args.mem.or(file.mem.map(|mem| mem.0));
+    args.mem_limit = args.mem_limit.or(file.mem_limit.map(|limit| limit.0));
     args.home = args.home.take().or(file.home.map(|home| home.0));
     args.time_limit = args.time_limit.or(file.time_limit.map(|limit| limit.0));
     args.retries = args.retries.or(file.retries.map(|retries| retries.0));

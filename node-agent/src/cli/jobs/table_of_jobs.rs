@@ -40,15 +40,29 @@ fn cells(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
         shown.chars().take(COMMAND_CHARS).collect(),
         row.user.clone(),
         dash(&row.home),
-        dash(&row.at),
+        place(row),
         row.pid.map_or("-".into(), |pid| pid.to_string()),
         row.state.clone(),
         row.code.map_or("-".into(), |code| code.to_string()),
         row.priority.to_string(),
         table::duration(Duration::from_millis(now_unix_ms.saturating_sub(since))),
+        row.cpu_time_ms.map_or("-".into(), |cpu_ms| table::duration(Duration::from_millis(cpu_ms))),
+        row.memory_used_bytes.map_or("-".into(), table::bytes),
         notes.iter().filter(|note| !note.is_empty()).cloned().collect::<Vec<_>>().join("; "),
     ]
 }
+
+/// Names the nodes of a job's processes, the busiest first.
+fn place(row: &JobRow) -> String {
+    match (&row.at, row.nodes.as_slice()) {
+        (Some(at), [] | [_]) => at.clone(),
+        (None, []) => "-".into(),
+        (_, nodes) if nodes.len() <= NODES_SHOWN => nodes.join(","),
+        (_, nodes) => format!("{},...", nodes[..NODES_SHOWN].join(",")),
+    }
+}
+
+const NODES_SHOWN: usize = 3;
 
 const COLUMNS: &[Column] = &[
     ("JOB", Align::Right),
@@ -61,6 +75,8 @@ const COLUMNS: &[Column] = &[
     ("CODE", Align::Right),
     ("PRI", Align::Right),
     ("FOR", Align::Right),
+    ("CPU", Align::Right),
+    ("MEM", Align::Right),
     ("NOTE", Align::Left),
 ];
 

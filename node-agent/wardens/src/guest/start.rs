@@ -98,6 +98,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
     };
 
     let ended = warden.serve(inbox).await;
+    warden.publish_cpu_time();
     if ended.as_ref().is_err_and(|reason| reason == UNHEARD) {
         // Home may not hear of it from here, but this node's agent may reach its agent.
         leave_word(&settings.control);

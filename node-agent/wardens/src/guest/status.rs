@@ -3,9 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use ipc_home::guest::Guest;
+use machine::config::CPU_TIME_FILE;
+use transport::wire;
+
 use super::{GuestWarden, Stage};
-use crate::common::Asked;
-use crate::control::{FromWarden, ProcessStatus, ToWarden, WardenRole, WardenStatus};
+use crate::common::{Asked, write_whole};
+use crate::control::{CpuTime, FromWarden, ProcessStatus, ToWarden, WardenRole, WardenStatus};
 
 impl GuestWarden {
     pub(super) fn answer(&mut self, asked: &Asked) {
@@ -16,14 +20,29 @@ impl GuestWarden {
                 }
                 FromWarden::Status(self.status())
             }
-            ToWarden::Status | ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. } => {
+            ToWarden::Status => {
+                self.publish_cpu_time();
                 FromWarden::Status(self.status())
             }
+            ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. } => FromWarden::Status(self.status()),
             ToWarden::Partners => FromWarden::Partners(self.round_trips_per_s()),
             _ => FromWarden::Failed { reason: "only a home warden moves a family".into(), goes_on: true },
         };
         // An agent that has hung up does not want to know.
         let _ = asked.answers.send(answer);
+    }
+
+    /// Writes the family's CPU time to a file, where the agent finds the final figure after this warden has exited.
+    pub(super) fn publish_cpu_time(&mut self) {
+        let Some(time) = self.guest().map(Guest::cpu_time) else { return };
+        let cpu_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let mut bytes = Vec::new();
+        if wire::encode(&CpuTime { family: self.process, warden: std::process::id(), cpu_ms }, &mut bytes)
+            .is_ok()
+            && let Err(error) = write_whole(&self.settings.control.with_extension(CPU_TIME_FILE), &bytes)
+        {
+            tracing::debug!(%error, "cannot publish the CPU time");
+        }
     }
 
     /// Why the family must end here, if the agent has heard so.

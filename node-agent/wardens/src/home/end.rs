@@ -3,6 +3,7 @@
 use ipc_home::deputy::Deputy;
 use machine::config::{KNOWN_LOST_FILE, LOST_FILE};
 use machine::exit::JOB_LOST;
+use machine::{losses, proc};
 use transport::KeyHash;
 use transport::endpoint::Closed;
 
@@ -51,7 +52,13 @@ impl HomeWarden {
         }
         let is_known = self.present().is_some_and(|guest| guest.number == self.guests.told_dead);
         let kind = if is_known { KNOWN_LOST_FILE } else { LOST_FILE };
-        self.leave(kind, &format!("{reason}; it has ended with status {JOB_LOST}"));
+        let text = format!("{reason}; it has ended with status {JOB_LOST}");
+        self.leave(kind, &text);
+        let processes = self.deputy.iter().flat_map(Deputy::pids).filter_map(proc::process);
+        let lost = processes.filter(|process| !process.zombie).min_by_key(|process| process.start_ticks);
+        if let (Some(lost), Some(wardens)) = (lost, self.settings.control.parent()) {
+            losses::report(wardens, &lost, &format!("{text} (process {})", lost.pid));
+        }
     }
 
     /// The guest's kernel has killed a process of the family, which ends here as it has there.

@@ -97,7 +97,9 @@ impl HomeWarden {
             frozen.thaw();
             return Err("the family is at home".to_owned());
         };
-        if self.splits && self.deputy.as_ref().is_some_and(|deputy| deputy.keeps_new_program(pid)) {
+        // The family and this warden are known by the first process, which therefore cannot become a family of its own.
+        let may_part = self.splits && pid != self.pid;
+        if may_part && self.deputy.as_ref().is_some_and(|deputy| deputy.keeps_new_program(pid)) {
             plain(frozen);
             return Ok(Start::AtHome);
         }

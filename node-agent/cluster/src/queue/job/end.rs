@@ -3,6 +3,7 @@
 use std::fmt;
 
 use machine::exit::JOB_LOST;
+use machine::proc::mib;
 use serde::{Deserialize, Serialize};
 
 use super::reason_bytes_max;
@@ -18,7 +19,7 @@ pub enum End {
     TimeLimit,
     /// It could not be started: `homing run` would have ended with this status.
     NotStarted {
-        /// 125, 126 or 127.
+        /// 125, 126 or 127; see also [`End::out_of_memory`].
         code: u8,
         /// What `homing run` would have said.
         reason: String,
@@ -36,6 +37,16 @@ pub enum End {
 }
 
 impl End {
+    /// Returns the end of an attempt that exceeded its memory limit.
+    ///
+    /// `End` is replicated and stored, so it cannot gain a variant. `NotStarted` is the one that carries a status and a
+    /// reason and counts as a failure in every release.
+    #[must_use]
+    pub fn out_of_memory(used_bytes: u64, limit_bytes: u64) -> End {
+        let reason = format!("out of memory: {} used, limit {}", mib(used_bytes), mib(limit_bytes));
+        End::NotStarted { code: OUT_OF_MEMORY_CODE, reason }
+    }
+
     /// The same with a reason that is short enough to be remembered for each of so many tasks.
     pub(in crate::queue) fn shortened(mut self, count: u32) -> End {
         if let End::NotStarted { reason, .. } | End::Cancelled { reason } | End::Lost { reason } = &mut self {
@@ -81,6 +92,7 @@ impl fmt::Display for End {
             End::Exit(code) => write!(f, "exit status {code}"),
             End::Signal(signal) => write!(f, "ended by signal {signal}"),
             End::TimeLimit => f.write_str("its time limit was over"),
+            End::NotStarted { code: OUT_OF_MEMORY_CODE, reason } => f.write_str(reason),
             End::NotStarted { reason, .. } => write!(f, "could not be started: {reason}"),
             End::Cancelled { reason } | End::Lost { reason } => f.write_str(reason),
         }
@@ -92,3 +104,6 @@ pub const TIME_LIMIT_CODE: u8 = 124;
 
 /// As a shell says it of a program that SIGTERM ended.
 pub const CANCELLED_CODE: u8 = 143;
+
+/// The status that a shell reports for a program killed by SIGKILL.
+const OUT_OF_MEMORY_CODE: u8 = 137;

@@ -1,0 +1,137 @@
+//! CPU time and memory of a job, summed over its processes at all nodes, and the memory limit.
+
+use cluster_tests::lab::Lab;
+
+use crate::observe::{is_alive, job, note, report, until, until_some};
+use crate::shell::{BY_HAND, Shell, cluster};
+
+pub(crate) fn across_nodes() {
+    let lab = cluster(2, BY_HAND);
+    usage_is_summed(&lab);
+    the_limit_holds_across_nodes(&lab);
+    copies_of_shared_pages_do_not_count(&lab);
+    processes_that_ended_away_count(&lab);
+}
+
+/// Each of two workers uses a second of CPU time and 64 MiB, one at home and one at `n2`.
+fn usage_is_summed(lab: &Lab) {
+    let shell = Shell::new(lab, "sums");
+    shell.write("worker", ONE_SECOND);
+    let id = shell.submit("--mem 100M -- sh -c 'perl worker here & perl worker there & wait'");
+    shell.migrate(shell.pid("there"), "n2");
+    shell.write("go", "");
+    until(lab, "the end of the computation", || shell.read("here.done") + &shell.read("there.done") == "..");
+    let row = until_some(lab, "the usage of both workers", || {
+        let row = job(lab, &id);
+        let is_complete =
+            row["cpu_time_ms"].as_u64()? >= 1900 && row["memory_used_bytes"].as_u64()? >= 128 * MIB;
+        is_complete.then_some(row)
+    });
+    assert!(row["cpu_time_ms"].as_u64().unwrap() < 2900, "no worker counts twice: {row}");
+    assert!(row["memory_used_bytes"].as_u64().unwrap() < 192 * MIB, "no worker counts twice: {row}");
+    assert_eq!(row["processes"], 3, "{row}");
+    let mut nodes: Vec<String> = serde_json::from_value(row["nodes"].clone()).unwrap();
+    nodes.sort();
+    assert_eq!(nodes, ["n1", "n2"]);
+    assert!(row["memory_limit_bytes"].is_null(), "{row}");
+
+    until(lab, "a note on the exceeded reservation", || note(lab, &id).contains(" it reserved"));
+    shell.stop();
+    assert_eq!(shell.wait(&id), 0, "a reservation is not a limit");
+}
+
+/// Neither node has more than the limit.
+fn the_limit_holds_across_nodes(lab: &Lab) {
+    let shell = Shell::new(lab, "limit");
+    shell.write("script", "idle there 64 &\nuntil [ -e go ]; do sleep 0.1; done\nidle here 64\n");
+    let id = shell.submit("--mem-limit 100M -- sh script");
+    let there = shell.pid("there");
+    shell.migrate(there, "n2");
+    until(lab, "the usage of the first worker", || {
+        job(lab, &id)["memory_used_bytes"].as_u64() >= Some(64 * MIB)
+    });
+    let row = job(lab, &id);
+    assert!(row["state"] == "running" && row["memory_limit_bytes"] == 100 * MIB, "{row}");
+
+    shell.write("go", "");
+    assert_eq!(shell.wait(&id), 137, "{}", report(lab));
+    assert_eq!(job(lab, &id)["state"], "failed");
+    assert!(note(lab, &id).starts_with("out of memory"), "{}", report(lab));
+    until(lab, "the end of the worker at n2", || !is_alive(lab, there));
+    shell.wait_for_empty_guests();
+}
+
+/// A migration turns the pages that a child shares with its parent into copies: 256 MiB in all here.
+fn copies_of_shared_pages_do_not_count(lab: &Lab) {
+    let shell = Shell::new(lab, "forked");
+    shell.write("parent", FORKS);
+    let id = shell.submit("--mem-limit 120M -- perl parent");
+    for child in ["1", "2", "3"] {
+        shell.migrate(shell.pid(child), "n2");
+    }
+    shell.write("go", "");
+    // The parent computes on one core, so every change of the CPU time is a new sample.
+    for _ in 0..SAMPLES {
+        let before = job(lab, &id)["cpu_time_ms"].as_u64();
+        until(lab, "the next sample", || {
+            let row = job(lab, &id);
+            assert_eq!(row["state"], "running", "{row}");
+            row["cpu_time_ms"].as_u64() > before
+        });
+    }
+    until(lab, "a sum that counts the pages once", || {
+        job(lab, &id)["memory_used_bytes"].as_u64().is_some_and(|used| (64 * MIB..120 * MIB).contains(&used))
+    });
+    shell.stop();
+    assert_eq!(shell.wait(&id), 0, "{}", report(lab));
+}
+
+/// Ten children of a shell at `n2` use a tenth of a second each, so no sample sees most of them.
+fn processes_that_ended_away_count(lab: &Lab) {
+    let shell = Shell::new(lab, "ended");
+    shell
+        .write("short", "while ((times)[0] + (times)[1] < 0.1) { my $sum = 0; $sum += $_ for 1 .. 100_000 }");
+    shell.write(
+        "there",
+        "echo $$ >there.pid; until [ -e go ]; do sleep 1; done; for n in $(seq 10); do perl short; done",
+    );
+    let id = shell.submit("-- sh -c 'sh there; idle done'");
+    shell.migrate(shell.pid("there"), "n2");
+    shell.write("go", "");
+    shell.pid("done");
+    until(lab, "the CPU time of the children", || job(lab, &id)["cpu_time_ms"].as_u64() >= Some(1000));
+    shell.stop();
+    assert_eq!(shell.wait(&id), 0, "{}", report(lab));
+}
+
+const MIB: u64 = 1 << 20;
+
+/// Two samples over the limit end a job, and the first one after a migration may be older than that.
+const SAMPLES: usize = 4;
+
+const ONE_SECOND: &str = r#"
+sub put { open my $file, '>', "$ARGV[0].$_[0]" or die "$_[0]: $!"; print $file $_[1] }
+my $memory = 'x';
+$memory x= 64 << 20;
+put 'pid', "$$\n";
+select undef, undef, undef, 0.1 until -e 'go';
+while ((times)[0] + (times)[1] < 1) { my $sum = 0; $sum += $_ for 1 .. 500_000 }
+put 'done', '.';
+select undef, undef, undef, 0.2 until -e 'stop';
+"#;
+
+const FORKS: &str = r#"
+my $memory = 'x';
+$memory x= 64 << 20;
+for my $child (1 .. 3) {
+    next if fork // die "fork: $!";
+    open my $file, '>', "$child.pid" or die "$child.pid: $!";
+    print $file "$$\n";
+    close $file;
+    select undef, undef, undef, 0.2 until -e 'stop';
+    exit;
+}
+select undef, undef, undef, 0.1 until -e 'go';
+until (-e 'stop') { my $sum = 0; $sum += $_ for 1 .. 1_000_000 }
+$? and die "a child failed: $?" while wait > 0;
+"#;

@@ -1,0 +1,66 @@
+//! The queue starts no more tasks than the cluster can run.
+
+use std::ops::RangeInclusive;
+
+use cluster_tests::lab::Lab;
+
+use crate::observe::{job, note, report, until};
+use crate::shell::{Shell, cluster};
+
+/// Two nodes of three cores each.
+pub(crate) fn is_bounded() {
+    let lab = cluster(2, &["--part", "--cpus", "3", "--speed", "1"]);
+    cores_bound_an_array(&lab, 1, 6..=6);
+    // After one task for each node, two cores are free, but not at one node.
+    cores_bound_an_array(&lab, 2, 2..=3);
+    tasks_that_cannot_leave_fill_their_home(&lab);
+}
+
+/// Each task counts the running tasks when it starts, so no excess escapes between two polls.
+fn cores_bound_an_array(lab: &Lab, cpus: u32, expected: RangeInclusive<usize>) {
+    let shell = Shell::new(lab, &format!("array-of-{cpus}-cores"));
+    shell.write("task", COUNTING_TASK);
+    let id = shell.submit(&format!("--array 1-{TASKS} --cpus {cpus} -- sh task"));
+    until(lab, "a full cluster", || {
+        let started = shell.read("counts").lines().count();
+        started > *expected.end() || started >= *expected.start() && note(lab, &id).contains("core")
+    });
+    shell.stop();
+    assert_eq!(shell.wait(&id), 0, "{}", report(lab));
+    let counts: Vec<usize> = shell.read("counts").lines().map(|count| count.parse().unwrap()).collect();
+    assert_eq!(counts.len(), TASKS);
+    assert!(expected.contains(counts.iter().max().unwrap()), "tasks at a time: {counts:?}");
+    assert_eq!(shell.read("cpus"), format!("{cpus}\n").repeat(TASKS));
+}
+
+/// The cores of `n2` are free, but a task at `n1` that cannot migrate has all of `n1`.
+fn tasks_that_cannot_leave_fill_their_home(lab: &Lab) {
+    let shell = Shell::new(lab, "held");
+    let first = shell.submit("--cpus 3 -- mapped first");
+    until(lab, "the hold", || note(lab, &first).contains("shared with a file"));
+
+    let second = shell.submit("-- mapped second");
+    until(lab, "the reason why the second job waits", || {
+        assert_eq!(job(lab, &second)["state"], "waiting", "{}", report(lab));
+        let note = note(lab, &second);
+        note.contains("cannot leave") && note.contains("--home any")
+    });
+    let elsewhere = shell.submit("--home any --workdir / -- uname -n");
+    assert_eq!(shell.wait(&elsewhere), 0, "{}", report(lab));
+    assert_eq!(job(lab, &elsewhere)["home"], "n2");
+    assert_eq!(job(lab, &second)["state"], "waiting", "{}", report(lab));
+
+    shell.stop();
+    assert_eq!((shell.wait(&first), shell.wait(&second)), (0, 0), "{}", report(lab));
+}
+
+const TASKS: usize = 10;
+
+const COUNTING_TASK: &str = r#"
+echo "$HOMING_CPUS" >>cpus
+: >"running.$HOMING_TASK"
+set -- running.*
+echo $# >>counts
+idle "$HOMING_TASK"
+rm "running.$HOMING_TASK"
+"#;

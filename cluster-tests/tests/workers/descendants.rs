@@ -1,0 +1,144 @@
+//! Which processes a run manages, and what `ps` shows of them.
+
+use cluster_tests::lab::{Lab, User, kill};
+use cluster_tests::support::PATIENCE;
+
+use crate::observe::{is_alive, lineage, proc_file, process, text, until, until_some};
+use crate::programs;
+use crate::shell::{BY_HAND, Shell, cluster, succeeded};
+
+pub(crate) fn are_managed() {
+    let lab = cluster(2, BY_HAND);
+    daemons_are_found(&lab);
+    the_mark_of_another_user_is_ignored(&lab);
+    alone_manages_one_process(&lab);
+    an_orphan_is_confined(&lab);
+    ps_shows_tree_job_and_hold(&lab);
+}
+
+/// One daemon starts while the agent runs, the other while there is no agent. The run's first process is gone by then.
+fn daemons_are_found(lab: &Lab) {
+    let (shell, home) = (Shell::new(lab, "daemons"), lab.node(1));
+    let idle = format!("{}/idle", programs::DIRECTORY);
+    shell.write(
+        "daemon",
+        &format!("{idle} first &\n(until [ -e go ]; do sleep 0.1; done; {idle} second &) &\n"),
+    );
+    shell.run("homing run -- sh -c 'setsid env -i /bin/sh daemon >/dev/null 2>&1 &'");
+    let first = shell.pid("first");
+    wait_until_managed(lab, first);
+
+    kill(home.agent_pid().unwrap());
+    until(lab, "the end of the agent", || home.agent_pid().is_none());
+    shell.write("go", "");
+    let second = shell.pid("second");
+    home.start_agent().unwrap();
+    lab.wait_for_members().unwrap();
+    for pid in [first, second] {
+        wait_until_managed(lab, pid);
+        let status = proc_file(lab, pid, "status");
+        assert!(status.contains("\nTracerPid:\t0\n") && status.contains("\nSeccomp:\t0\n"), "{status}");
+    }
+    shell.stop();
+    until(lab, "the end of the daemons", || !is_alive(lab, first) && !is_alive(lab, second));
+}
+
+fn the_mark_of_another_user_is_ignored(lab: &Lab) {
+    let shell = Shell::new(lab, "mark");
+    let run = shell.start("homing run -- idle owner");
+    let mark = mark_of(lab, shell.pid("owner"));
+    assert!(mark >= 1 << 62, "{mark}");
+    let other_user = "setpriv --reuid 64000 --regid 64000 --clear-groups";
+    let copy = format!("{other_user} bash -c 'ulimit -S -x {mark} || exit; idle stranger & wait'");
+    let copy = shell.start_as(User::Root, &copy);
+    let stranger = shell.pid("stranger");
+    assert_eq!(mark_of(lab, stranger), mark);
+    assert_unmanaged(&shell, stranger);
+    shell.finish(run);
+    shell.finish(copy);
+}
+
+fn alone_manages_one_process(lab: &Lab) {
+    let shell = Shell::new(lab, "alone");
+    let run = shell.start("homing run --alone -- sh -c 'idle child & wait'");
+    let child = shell.pid("child");
+    wait_until_managed(lab, run.pid());
+    assert_unmanaged(&shell, child);
+    shell.finish(run);
+}
+
+fn an_orphan_is_confined(lab: &Lab) {
+    let shell = Shell::new(lab, "confined");
+    shell.write("orphan", OPENS_ON_SIGNAL);
+    let mut run = shell.start("homing run --confine compute -- sh -c 'setsid perl orphan &'");
+    let orphan = shell.pid("orphan");
+    until(lab, "the end of the parent", || run.has_ended().unwrap());
+    wait_until_managed(lab, orphan);
+    let why = shell.why(orphan);
+    assert!(why["confined"].as_str().is_some_and(|profile| profile.contains("compute")), "{why}");
+    shell.migrate(orphan, "n2");
+    shell.run(&format!("kill -USR1 {orphan}"));
+    assert_eq!(succeeded(&run.finish(PATIENCE).unwrap()), format!("errno {}", libc::EACCES));
+}
+
+fn ps_shows_tree_job_and_hold(lab: &Lab) {
+    let shell = Shell::new(lab, "tree");
+    shell.write("outer", "echo $$ >outer.pid\nmapped held &\nsh inner &\nwait\n");
+    shell.write("inner", "echo $$ >inner.pid\nidle leaf &\nwait\n");
+    let job = shell.submit("--array 7-7 -- sh outer");
+    let task = format!("{job}_7");
+    let [outer, inner, leaf, held] = ["outer", "inner", "leaf", "held"].map(|name| shell.pid(name));
+
+    for (pid, parent) in [(inner, outer), (leaf, inner), (held, outer)] {
+        let entry = until_some(lab, "the lineage of a descendant", || lineage(lab, pid));
+        assert!(entry["parent"] == parent && entry["job"] == task.as_str(), "{entry}");
+    }
+    let hold = until_some(lab, "the hold", || lineage(lab, held)?["hold"].as_str().map(str::to_owned));
+    assert!(hold.contains("shared with a file"), "{hold}");
+    assert!(lineage(lab, leaf).unwrap()["hold"].is_null());
+
+    let table = text(lab, &["ps"]);
+    let has_cell = |row: &str, cell: &str| row.split_whitespace().any(|word| word == cell);
+    let row = |pid: u32| {
+        let start = format!("{pid} ");
+        table.lines().find(|row| row.trim_start().starts_with(&start)).unwrap_or_default()
+    };
+    assert!(has_cell(table.lines().next().unwrap(), "JOB"), "{table}");
+    assert!([outer, inner, leaf, held].into_iter().all(|pid| has_cell(row(pid), &task)), "{table}");
+    let commands = [(outer, "sh outer"), (inner, "sh inner"), (leaf, "/usr/bin/perl")];
+    let [first, second, third] = commands.map(|(pid, command)| row(pid).find(command));
+    assert!(first.is_some() && first < second && second < third, "commands are indented by depth:\n{table}");
+    assert!(row(held).contains("cannot migrate: ") && !row(leaf).contains("cannot migrate"), "{table}");
+    shell.stop();
+    assert_eq!(shell.wait(&job), 0);
+}
+
+#[track_caller]
+fn wait_until_managed(lab: &Lab, pid: u32) {
+    until(lab, &format!("process {pid} in ps"), || process(lab, pid).is_some());
+}
+
+/// Once the agent has found a descendant that started later, it has also inspected this process.
+#[track_caller]
+fn assert_unmanaged(shell: &Shell<'_>, pid: u32) {
+    let later = shell.start("homing run -- sh -c 'idle later & wait'");
+    wait_until_managed(shell.lab, shell.pid("later"));
+    assert!(is_alive(shell.lab, pid));
+    assert_eq!(process(shell.lab, pid), None);
+    shell.finish(later);
+}
+
+/// The soft `RLIMIT_LOCKS` of a process.
+fn mark_of(lab: &Lab, pid: u32) -> u64 {
+    let limits = proc_file(lab, pid, "limits");
+    let values = limits.lines().find_map(|line| line.strip_prefix("Max file locks")).unwrap();
+    values.split_whitespace().next().unwrap().parse().unwrap()
+}
+
+const OPENS_ON_SIGNAL: &str = r#"
+$SIG{USR1} = sub { print open(my $file, '<', '/etc/hostname') ? 'opened' : 'errno ' . ($! + 0); exit };
+open my $file, '>', 'orphan.pid' or die "orphan.pid: $!";
+print $file "$$\n";
+close $file;
+sleep 1 while 1;
+"#;

@@ -1,0 +1,173 @@
+//! Which workers the balancer separates, and which it must keep together or in place.
+
+use cluster_tests::lab::{Lab, Running};
+
+use crate::observe::{all_nodes_compute, guest_of, home_ticks, process, report, text, ticks, until};
+use crate::shell::{ONE_CORE, Shell, cluster};
+
+pub(crate) fn pool_and_pin() {
+    let lab = cluster(3, ONE_CORE);
+    a_pool_is_judged_as_one(&lab);
+    pin_holds_the_whole_run(&lab);
+}
+
+pub(crate) fn born_away() {
+    let lab = cluster(3, ONE_CORE);
+    a_family_moved_by_hand_keeps_its_children(&lab);
+    workers_of_a_migrated_script_spread(&lab, "exec");
+    workers_of_a_migrated_script_spread(&lab, "fork");
+}
+
+/// One worker would gain from a core of its own. The pool gains nothing on another single core, until home has other work.
+fn a_pool_is_judged_as_one(lab: &Lab) {
+    let shell = Shell::new(lab, "pool");
+    shell.write("pool.py", POOL);
+    let run = shell.start("homing run -- python3 pool.py");
+    let workers = ["1", "2", "3"].map(|name| shell.pid(name));
+    until(lab, "time for the balancer to judge the pool", || {
+        let events = text(lab, &["events"]);
+        assert!(!events.contains(": moved "), "{events}");
+        workers.iter().all(|&pid| home_ticks(lab, pid) >= JUDGED_TICKS)
+    });
+
+    let crowd = Crowd::start(lab, "pool-crowd");
+    until(lab, "the whole pool at one guest", || {
+        let guest = guest_of(lab, run.pid());
+        guest.is_some() && workers.iter().all(|&pid| guest_of(lab, pid) == guest)
+    });
+    crowd.finish();
+    let output = shell.finish(run);
+    assert_eq!(output.lines().count(), workers.len(), "{output}");
+    assert_eq!(output, shell.run("python3 pool.py"));
+    shell.wait_for_empty_guests();
+}
+
+/// A younger run that is not pinned leaves, which shows that the pinned workers had the opportunity.
+fn pin_holds_the_whole_run(lab: &Lab) {
+    let crowd = Crowd::start(lab, "pinned");
+    let shell = Shell::new(lab, "unpinned");
+    let run = shell.start("homing run -- sh -c 'compute 1 & wait'");
+    let free = shell.pid("1");
+    until(lab, "the unpinned worker at a guest", || guest_of(lab, free).is_some());
+    shell.finish(run);
+    until(lab, "time for the balancer to judge the pinned workers", || {
+        crowd.workers.iter().all(|&pid| home_ticks(lab, pid) >= JUDGED_TICKS || guest_of(lab, pid).is_some())
+    });
+    for pid in crowd.workers {
+        assert!(process(lab, pid).is_some_and(|process| process["moves"] == 0), "{}", report(lab));
+        assert_eq!(crowd.shell.why(pid)["pinned"], true);
+    }
+
+    crowd.shell.run(&format!("homing unpin {}", crowd.run.pid()));
+    until(lab, "a released worker at a guest", || {
+        crowd.workers.iter().any(|&pid| guest_of(lab, pid).is_some())
+    });
+    crowd.finish();
+}
+
+fn a_family_moved_by_hand_keeps_its_children(lab: &Lab) {
+    let shell = Shell::new(lab, "by-hand");
+    shell.write("launcher", LAUNCHER);
+    let command = "perl launcher exec fork fork fork";
+    let run = shell.start(&format!("homing run -- {command}"));
+    shell.migrate(shell.pid("launcher"), "n2");
+    shell.write("go", "");
+    let workers = ["1", "2", "3", "4"].map(|name| shell.pid(name));
+    until(lab, "time for the balancer to judge the workers at n2", || {
+        assert!(!text(lab, &["events"]).contains("by itself"), "{}", report(lab));
+        ticks(lab, 2).values().filter(|&&ticks| ticks >= JUDGED_TICKS).count() >= workers.len()
+    });
+    assert_eq!(ticks(lab, 2).len(), workers.len() + 1, "the launcher and its workers\n{}", report(lab));
+    assert_eq!(shell.finish(run), shell.run(command));
+    shell.wait_for_empty_guests();
+}
+
+/// `how` is `exec` or `fork`.
+fn workers_of_a_migrated_script_spread(lab: &Lab, how: &str) {
+    let crowd = Crowd::start(lab, &format!("{how}-crowd"));
+    let shell = Shell::new(lab, how);
+    shell.write("launcher", LAUNCHER);
+    let command = format!("perl launcher {}", [how; 6].join(" "));
+    let run = shell.start(&format!("homing run -- {command}"));
+    let launcher = shell.pid("launcher");
+    until(lab, "the launcher at a guest", || guest_of(lab, launcher).is_some());
+    crowd.finish();
+
+    shell.write("go", "");
+    until(lab, "workers at all nodes", || all_nodes_compute(lab));
+    let output = shell.finish(run);
+    assert_eq!(output.lines().count(), 6, "{output}");
+    assert_eq!(output, shell.run(&command));
+    shell.wait_for_empty_guests();
+}
+
+/// A run that keeps `n1` busy. It is pinned before its workers start.
+struct Crowd<'a> {
+    shell: Shell<'a>,
+    run: Running,
+    workers: [u32; 3],
+}
+
+impl<'a> Crowd<'a> {
+    fn start(lab: &'a Lab, name: &str) -> Crowd<'a> {
+        let shell = Shell::new(lab, name);
+        shell.write("crowd", CROWD);
+        let run = shell.start("homing run -- sh crowd");
+        shell.run(&format!("homing pin {}", shell.pid("crowd")));
+        shell.write("go", "");
+        let workers = ["1", "2", "3"].map(|name| shell.pid(name));
+        Crowd { shell, run, workers }
+    }
+
+    fn finish(self) {
+        self.shell.finish(self.run);
+    }
+}
+
+/// CPU time after which the balancer has considered a process several times: it starts at half a second.
+const JUDGED_TICKS: u64 = 150;
+
+const CROWD: &str = "
+echo $$ >crowd.pid
+until [ -e go ]; do sleep 0.1; done
+for n in 1 2 3; do compute $n & done
+wait
+";
+
+/// Computes until the file `go` exists. Then it starts a worker for each argument, with or without `exec`.
+const LAUNCHER: &str = r#"
+open my $file, '>', 'launcher.pid' or die "launcher.pid: $!";
+print $file "$$\n";
+close $file;
+until (-e 'go') { my $sum = 0; $sum += $_ for 1 .. 1_000_000 }
+my @outputs;
+for my $seed (1 .. @ARGV) {
+    my $pid = open(my $output, '-|') // die "fork: $!";
+    if ($pid == 0) {
+        exec 'compute', $seed or die "exec: $!" if $ARGV[$seed - 1] eq 'exec';
+        @ARGV = ($seed);
+        do '/tmp/bin/compute' or die "compute: $@ $!";
+        exit;
+    }
+    push @outputs, $output;
+}
+for my $output (@outputs) { print <$output>; close $output or die "a worker failed: $?" }
+"#;
+
+const POOL: &str = r"
+import multiprocessing, os, pathlib
+
+def work(seed):
+    pathlib.Path(f'{seed}.pid').write_text(f'{os.getpid()}\n')
+    results = set()
+    while not results or not os.path.exists('stop'):
+        x = seed
+        for _ in range(500_000):
+            x = x * 48271 % 2147483647
+        results.add(x)
+    return seed, results
+
+if __name__ == '__main__':
+    with multiprocessing.Pool(3) as pool:
+        print(*pool.map(work, [1, 2, 3], chunksize=1), sep='\n')
+";

@@ -1,0 +1,50 @@
+//! The workers of a program or a job: all descendants are managed, spread by load, and end with their job.
+//!
+//! Tests whose names contain `by_load::` depend on how the CPUs are shared, so nextest runs them alone.
+#![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
+
+mod accounting;
+mod admission;
+mod descendants;
+mod families;
+mod observe;
+mod programs;
+mod shell;
+mod spread;
+mod termination;
+mod workloads;
+
+use std::process::ExitCode;
+
+use cluster_tests::harness::Tests;
+use cluster_tests::lab::Ground;
+use cluster_tests::support::is_full;
+
+/// The name of a test and its function.
+type Test = (&'static str, fn());
+
+fn main() -> ExitCode {
+    let short: [Test; 9] = [
+        ("descendants_of_a_run_are_managed", descendants::are_managed),
+        ("kill_and_move_reach_a_whole_job_and_cancel_its_leftovers", termination::whole_tree),
+        ("cancel_and_time_limit_end_a_whole_job_across_an_agent_restart", termination::cancel_and_time_limit),
+        ("nothing_of_an_attempt_outlives_it", termination::retry),
+        ("a_worker_lost_with_its_guest_ends_its_job", termination::lost_worker),
+        ("cpu_time_and_memory_of_a_job_are_sums_across_nodes", accounting::across_nodes),
+        ("the_queue_admits_no_more_than_can_run", admission::is_bounded),
+        ("by_load::a_pool_moves_as_one_and_a_pinned_run_stays", families::pool_and_pin),
+        ("by_load::workers_born_away_spread_unless_moved_by_hand", families::born_away),
+    ];
+    let mut tests = short.into_iter().fold(Tests::new(), |tests, (name, run)| tests.on_namespaces(name, run));
+    tests = tests.on(Ground::Containers, "by_load::a_script_xargs_and_an_array_use_all_nodes", spread::light);
+    if is_full() {
+        for workload in workloads::HEAVY {
+            let name = format!("by_load::{}_uses_all_nodes", workload.name);
+            let run = move |ground| spread::heavy(ground, &workload);
+            tests = tests.on_with(workload.needs, Ground::Containers, &name, run);
+        }
+        let name = "by_load::make_of_small_files_stays_at_home";
+        tests = tests.on_with(workloads::SMALL_BUILD.needs, Ground::Containers, name, spread::small_build);
+    }
+    tests.run()
+}

@@ -1,0 +1,91 @@
+//! Unchanged programs fill a cluster of four containers and give their native output.
+
+use cluster_tests::lab::{Ground, Lab, Limit, tighten};
+
+use crate::observe::{all_nodes_compute, patience, report, text, until};
+use crate::programs;
+use crate::shell::{Shell, succeeded};
+use crate::workloads::{SCRIPT, SMALL_BUILD, Workload, XARGS};
+
+/// The workloads that need no extra packages. They share a lab, because containers are slow to start.
+pub(crate) fn light(ground: Ground) {
+    let lab = four_nodes(ground);
+    uses_all_nodes(&lab, &SCRIPT);
+    uses_all_nodes(&lab, &XARGS);
+    array_uses_all_nodes(&lab);
+}
+
+pub(crate) fn heavy(ground: Ground, workload: &Workload) {
+    uses_all_nodes(&four_nodes(ground), workload);
+}
+
+/// A short compilation costs its home more when it migrates than when it stays.
+pub(crate) fn small_build(ground: Ground) {
+    let lab = four_nodes(ground);
+    let shell = prepare(&lab, &SMALL_BUILD);
+    let running = shell.start(&format!("homing run -- {}", SMALL_BUILD.command));
+    let output = succeeded(&running.finish(patience()).unwrap());
+    let events = text(&lab, &["events"]);
+    assert!(!events.contains(": moved "), "{events}");
+    assert_native(&shell, &SMALL_BUILD, &output);
+}
+
+fn uses_all_nodes(lab: &Lab, workload: &Workload) {
+    let shell = prepare(lab, workload);
+    let mut running = shell.start(&format!("homing run -- {}", workload.command));
+    let mut has_spread = false;
+    until(lab, "work at all nodes", || {
+        has_spread = all_nodes_compute(lab);
+        has_spread || running.has_ended().unwrap()
+    });
+    shell.stop();
+    let output = succeeded(&running.finish(patience()).unwrap());
+    assert!(has_spread, "it ended before it used all nodes\n{}", report(lab));
+    assert_native(&shell, workload, &output);
+    shell.wait_for_empty_guests();
+}
+
+/// The work of each task is done by a child of the task's shell.
+fn array_uses_all_nodes(lab: &Lab) {
+    let shell = Shell::new(lab, "array");
+    shell.write("task", "result=$(compute \"$HOMING_TASK\") || exit\necho \"task $HOMING_TASK: $result\"\n");
+    let job = shell.submit(&format!("--array 1-{TASKS} -- bash task"));
+    until(lab, "work at all nodes", || all_nodes_compute(lab));
+    shell.stop();
+    assert_eq!(shell.wait(&job), 0, "{}", report(lab));
+    let logs: String = (1..=TASKS).map(|task| text(lab, &["logs", &format!("{job}_{task}")])).collect();
+    let native = shell.run(&format!("sh -c 'for n in $(seq {TASKS}); do HOMING_TASK=$n bash task; done'"));
+    assert_eq!(logs.trim(), native);
+}
+
+fn prepare<'a>(lab: &'a Lab, workload: &Workload) -> Shell<'a> {
+    let shell = Shell::new(lab, workload.name);
+    for (name, content) in workload.files {
+        shell.write(name, content);
+    }
+    shell
+}
+
+#[track_caller]
+fn assert_native(shell: &Shell<'_>, workload: &Workload, output: &str) {
+    let native = succeeded(&shell.start(workload.command).finish(patience()).unwrap());
+    assert_eq!(native.lines().count(), workload.lines, "{native}");
+    assert_eq!(output, native);
+}
+
+/// Each agent finds its node's CPU quota by itself.
+fn four_nodes(ground: Ground) -> Lab {
+    let lab = Lab::new(ground, 4).unwrap();
+    for node in lab.nodes() {
+        tighten(node.init_pid(), Limit::Cpu(QUOTA_THOUSANDTHS)).unwrap();
+    }
+    lab.start_balancing(&["--speed", "1"]).unwrap();
+    programs::install(lab.node(1));
+    lab
+}
+
+/// Four such nodes leave a part of a two-core machine to the test.
+const QUOTA_THOUSANDTHS: u32 = 450;
+
+/// More than the cluster has cores, so that some wait in the queue.
+const TASKS: u32 = 6;

@@ -1,0 +1,174 @@
+//! A job is its whole process tree: signals, moves and its end reach every descendant.
+
+use cluster_tests::lab::{Lab, kill};
+use cluster_tests::support::restart;
+
+use crate::observe::{guest_of, is_alive, is_listed, job, note, report, until};
+use crate::shell::{BY_HAND, Shell, cluster};
+
+pub(crate) fn whole_tree() {
+    let lab = cluster(2, BY_HAND);
+    kill_reaches_all(&lab, "TERM", Sigterm::Obeyed, 143);
+    kill_reaches_all(&lab, "KILL", Sigterm::Ignored, 137);
+    move_takes_all(&lab);
+    leftovers_run_on_until_cancelled(&lab);
+}
+
+/// The agents die between SIGTERM and SIGKILL. Both jobs run at the same time, so that the grace period passes once.
+pub(crate) fn cancel_and_time_limit() {
+    let lab = cluster(2, BY_HAND);
+    let limited = Tree::submit(&lab, "limited", "--time-limit 10s", "exec idle leader", Sigterm::Ignored);
+    let cancelled = Tree::submit(&lab, "cancelled", "", "exec idle leader", Sigterm::Ignored);
+    limited.wait_for_sigterm();
+    cancelled.shell.run(&format!("homing cancel {}", cancelled.job));
+    cancelled.wait_for_sigterm();
+    restart(&lab, 1..=2, &[], &[]);
+
+    for (tree, status) in [(&limited, 124), (&cancelled, 143)] {
+        assert_eq!(tree.shell.wait(&tree.job), status, "{}", report(&lab));
+        assert_eq!(tree.alive(), [0_u32; 0], "the status is reported after the last process has ended");
+    }
+    limited.shell.wait_for_empty_guests();
+}
+
+/// The second attempt itself looks for processes of the first, as soon as it starts.
+pub(crate) fn retry() {
+    let lab = cluster(2, BY_HAND);
+    let shell = Shell::new(&lab, "retry");
+    shell.write("attempt", ATTEMPT);
+    let tree = Tree::start(shell, "--retries 1 -- sh attempt", Sigterm::Ignored);
+    tree.shell.write("fail", "");
+    assert_eq!(tree.shell.wait(&tree.job), 0, "{}", report(&lab));
+    assert_eq!(tree.shell.read("survivors"), format!("0 of {}\n", tree.pids.len()));
+    tree.shell.wait_for_empty_guests();
+}
+
+pub(crate) fn lost_worker() {
+    let lab = cluster(2, BY_HAND);
+    let shell = Shell::new(&lab, "lost");
+    // One script ends with status 0 as soon as its worker is gone; the other would go on.
+    for (worker, rest) in [("first", "exit 0"), ("second", "idle rest")] {
+        let id = shell.submit(&format!("-- sh -c 'idle {worker}; {rest}'"));
+        shell.migrate(shell.pid(worker), "n2");
+        lab.node(2).guest_wardens().into_iter().for_each(kill);
+        assert_eq!(shell.wait(&id), 75, "{}", report(&lab));
+        assert_eq!(job(&lab, &id)["state"], "lost");
+        assert!(note(&lab, &id).contains("lost with n2"), "{}", report(&lab));
+    }
+}
+
+fn kill_reaches_all(lab: &Lab, signal: &str, sigterm: Sigterm, status: i32) {
+    let tree = Tree::submit(lab, signal, "", "exec idle leader", sigterm);
+    tree.shell.run(&format!("homing kill -s {signal} {}", tree.job));
+    assert_eq!(tree.shell.wait(&tree.job), status);
+    tree.wait_for_end();
+}
+
+fn move_takes_all(lab: &Lab) {
+    let tree = Tree::submit(lab, "move", "", "exec idle leader", Sigterm::Obeyed);
+    let count = tree.pids.len() + 1;
+    until(lab, "all processes in the job's row", || job(lab, &tree.job)["processes"] == count);
+    tree.shell.run(&format!("homing move -j {} n2", tree.job));
+    assert_eq!(lab.node(2).bodies().unwrap().len(), count, "{}", report(lab));
+    until(lab, "n2 as the job's only node", || job(lab, &tree.job)["nodes"] == serde_json::json!(["n2"]));
+    tree.shell.run(&format!("homing move -j {} home", tree.job));
+    until(lab, "all workers at home", || tree.pids.iter().all(|&pid| guest_of(lab, pid).is_none()));
+    assert_eq!(tree.alive(), tree.pids);
+    tree.shell.stop();
+    assert_eq!(tree.shell.wait(&tree.job), 0);
+    tree.wait_for_end();
+}
+
+fn leftovers_run_on_until_cancelled(lab: &Lab) {
+    let tree = Tree::submit(lab, "leftovers", "", "exit 0", Sigterm::Obeyed);
+    assert_eq!(tree.shell.wait(&tree.job), 0);
+    let expected = format!("{} processes left running", tree.pids.len());
+    until(lab, &expected, || note(lab, &tree.job).contains(&expected));
+    assert!(is_listed(lab, &tree.job), "{}", report(lab));
+    assert_eq!(tree.alive(), tree.pids);
+    tree.shell.run(&format!("homing cancel {}", tree.job));
+    tree.wait_for_end();
+    until(lab, "the job's removal from the list", || !is_listed(lab, &tree.job));
+}
+
+/// Whether a tree also has processes that ignore SIGTERM.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sigterm {
+    Obeyed,
+    Ignored,
+}
+
+/// A job whose descendants have left its process group, its session or their parents. Some of them run at `n2`.
+struct Tree<'a> {
+    shell: Shell<'a>,
+    job: String,
+    /// The descendants, without the job's first process.
+    pids: Vec<u32>,
+}
+
+impl<'a> Tree<'a> {
+    /// The job's shell runs `last` after it has started the descendants.
+    fn submit(lab: &'a Lab, name: &str, flags: &str, last: &str, sigterm: Sigterm) -> Tree<'a> {
+        Tree::start(Shell::new(lab, name), &format!("{flags} -- sh -c '. ./tree; {last}'"), sigterm)
+    }
+
+    /// Submits a job that sources the file `tree`.
+    fn start(shell: Shell<'a>, arguments: &str, sigterm: Sigterm) -> Tree<'a> {
+        let (mut script, mut names) =
+            (TREE.to_owned(), vec!["session", "timeout", "timed", "orphan", "away"]);
+        if sigterm == Sigterm::Ignored {
+            script.push_str(IGNORING_SIGTERM);
+            names.extend(["stubborn", "stubborn-away"]);
+        }
+        shell.write("tree", &script);
+        let job = shell.submit(&format!("--cpus 0 {arguments}"));
+        let pids = names.iter().map(|name| shell.pid(name)).collect();
+        for name in names.iter().filter(|name| name.ends_with("away")) {
+            shell.migrate(shell.pid(name), "n2");
+        }
+        Tree { shell, job, pids }
+    }
+
+    fn alive(&self) -> Vec<u32> {
+        self.pids.iter().copied().filter(|&pid| is_alive(self.shell.lab, pid)).collect()
+    }
+
+    #[track_caller]
+    fn wait_for_sigterm(&self) {
+        let pid = self.shell.pid("session");
+        until(self.shell.lab, "SIGTERM in another session", || !is_alive(self.shell.lab, pid));
+    }
+
+    #[track_caller]
+    fn wait_for_end(&self) {
+        until(self.shell.lab, "the end of all descendants", || self.alive().is_empty());
+        self.shell.wait_for_empty_guests();
+    }
+}
+
+/// timeout(1) makes a process group of its own.
+const TREE: &str = "
+setsid idle session &
+timeout 1000 idle timed &
+echo $! >timeout.pid
+(setsid idle orphan &)
+(setsid idle away &)
+";
+
+const IGNORING_SIGTERM: &str = "
+(trap '' TERM; setsid idle stubborn & setsid idle stubborn-away &)
+";
+
+const ATTEMPT: &str = r#"
+if [ "$HOMING_ATTEMPT" = 0 ]; then
+    . ./tree
+    until [ -e fail ]; do sleep 0.1; done
+    exit 1
+fi
+alive=0 all=0
+for pid in $(cat ./*.pid); do
+    all=$((all + 1))
+    if grep -qs '^State:.[^Z]' "/proc/$pid/status"; then alive=$((alive + 1)); fi
+done
+echo "$alive of $all" >survivors
+"#;

@@ -1,0 +1,137 @@
+//! Reaps the process tree of an attempt, and ends it when the attempt must end.
+
+use std::time::Duration;
+
+use cluster::queue::End;
+use machine::losses::Inbox;
+use rustix::io::Errno;
+use rustix::process::{Signal, WaitOptions, WaitStatus, wait};
+use tokio::signal::unix;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::record::{Record, Started};
+use crate::tree::{self, GRACE};
+
+/// Watches the program and all its descendants.
+pub(super) struct Supervisor {
+    started: Started,
+    record: Record,
+    program_end: oneshot::Receiver<End>,
+    /// Finishes when the parent has no child left.
+    reaper: JoinHandle<()>,
+}
+
+/// Why the whole tree must end.
+enum Stop {
+    /// The parent has found the reason itself.
+    For(End),
+    /// The agent ends the tree, but may die before it is done.
+    Unwanted,
+}
+
+impl Supervisor {
+    /// Starts reaping. `exits` receives SIGCHLD.
+    pub(super) fn new(started: Started, record: Record, exits: unix::Signal) -> Supervisor {
+        let (sender, program_end) = oneshot::channel();
+        let reaper = tokio::spawn(reap(started.pid, sender, exits));
+        Supervisor { started, record, program_end, reaper }
+    }
+
+    /// Returns how the attempt ended. Unless the program ended by itself, nothing is left of its tree by then.
+    pub(super) async fn wait_for_program(
+        &mut self,
+        ends_at: Option<Instant>,
+        losses: Inbox,
+        mut signals: mpsc::Receiver<Signal>,
+    ) -> End {
+        let mut exit = None;
+        let stop = loop {
+            let poll_at = Instant::now() + POLL;
+            tokio::select! {
+                end = &mut self.program_end => exit = Some(end),
+                Some(signal) = signals.recv() => tree::signal(&self.started, signal),
+                () = sleep_until(ends_at.map_or(poll_at, |ends_at| ends_at.min(poll_at))) => {}
+            }
+            let stop = self.reason_to_stop(ends_at, &losses);
+            if stop.is_some() || exit.is_some() {
+                break stop;
+            }
+        };
+        match stop {
+            Some(Stop::For(end)) => {
+                tree::end(&self.started).await;
+                return end;
+            }
+            Some(Stop::Unwanted) => {
+                if let Some(end) = self.record.imposed_end() {
+                    tree::kill_after(&self.started, Duration::ZERO).await;
+                    return end;
+                }
+                tree::kill_after(&self.started, GRACE).await;
+            }
+            None => {}
+        }
+        let exit = match exit {
+            Some(exit) => exit,
+            None => (&mut self.program_end).await,
+        };
+        exit.unwrap_or_else(|_| End::Lost { reason: "its parent could not wait for it".into() })
+    }
+
+    /// Returns whether any descendant still exists.
+    pub(super) fn has_processes(&self) -> bool {
+        !tree::pids(&self.started).is_empty()
+    }
+
+    /// Waits for the processes that outlive the program, and kills them if the job is cancelled.
+    pub(super) async fn wait_for_leftovers(mut self) {
+        while timeout(POLL, &mut self.reaper).await.is_err() {
+            if self.record.is_unwanted() {
+                tree::kill_after(&self.started, GRACE).await;
+            }
+        }
+    }
+
+    fn reason_to_stop(&self, ends_at: Option<Instant>, losses: &Inbox) -> Option<Stop> {
+        if self.record.is_unwanted() {
+            return Some(Stop::Unwanted);
+        }
+        let lost = losses.first().map(|reason| End::Lost { reason });
+        let is_late = ends_at.is_some_and(|ends_at| Instant::now() >= ends_at);
+        lost.or(is_late.then_some(End::TimeLimit)).map(Stop::For)
+    }
+}
+
+async fn reap(program: u32, program_end: oneshot::Sender<End>, mut exits: unix::Signal) {
+    let mut program_end = Some(program_end);
+    loop {
+        match wait(WaitOptions::NOHANG) {
+            Ok(Some((pid, status))) => {
+                if let Some(sender) = program_end.take_if(|_| pid.as_raw_pid().unsigned_abs() == program) {
+                    // The receiver lives as long as the parent.
+                    let _ = sender.send(end_of(status));
+                }
+                // A job that makes orphans without a pause must not keep the parent from its other work.
+                tokio::task::coop::consume_budget().await;
+            }
+            Ok(None) => {
+                exits.recv().await;
+            }
+            Err(Errno::INTR) => {}
+            Err(_) => return,
+        }
+    }
+}
+
+fn end_of(status: WaitStatus) -> End {
+    match (status.exit_status(), status.terminating_signal()) {
+        (Some(code), _) => End::Exit(u8::try_from(code & 0xff).unwrap_or(u8::MAX)),
+        (None, Some(signal)) => End::Signal(signal),
+        (None, None) => End::Lost { reason: format!("it ended with the unknown wait status {status:?}") },
+    }
+}
+
+/// Interval at which the record and the inbox are checked.
+const POLL: Duration = Duration::from_secs(1);

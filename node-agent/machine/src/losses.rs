@@ -1,0 +1,96 @@
+//! How a job's parent learns that one of its descendants was lost with its guest.
+//!
+//! The script that waits for the process may ignore its status, and no agent need be running. So the parent creates a file
+//! named after itself in the wardens' directory, and the home warden writes the reason into the file of any ancestor of
+//! the lost process before that process ends.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use crate::proc::{self, Process};
+
+/// Receives the losses among the descendants of one process. The file is removed on drop.
+#[derive(Debug)]
+pub struct Inbox(PathBuf);
+
+impl Inbox {
+    /// Creates the inbox of `process`.
+    ///
+    /// # Errors
+    /// If the file cannot be created.
+    pub fn create(wardens: &Path, process: &Process) -> io::Result<Inbox> {
+        let path = path_of(wardens, process);
+        File::create(&path)?;
+        Ok(Inbox(path))
+    }
+
+    /// Returns the reason of the first loss, if there was one.
+    #[must_use]
+    pub fn first(&self) -> Option<String> {
+        Some(fs::read_to_string(&self.0).ok()?.split_once('\n')?.0.to_owned())
+    }
+}
+
+impl Drop for Inbox {
+    fn drop(&mut self) {
+        // `sweep` removes it otherwise.
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// Reports the loss of a process to each of its ancestors that has an inbox.
+pub fn report(wardens: &Path, process: &Process, reason: &str) {
+    let line = format!("{}\n", reason.replace('\n', " "));
+    let ancestors = std::iter::successors(proc::process(process.parent), |child| proc::process(child.parent));
+    for ancestor in ancestors.take(ANCESTORS_MAX) {
+        let Ok(mut inbox) = File::options().append(true).open(path_of(wardens, &ancestor)) else { continue };
+        if let Err(error) = inbox.write_all(line.as_bytes()) {
+            tracing::warn!(%error, "cannot report the loss of process {} to its job", process.pid);
+        }
+    }
+}
+
+/// Removes the inboxes of processes that were killed.
+pub fn sweep(wardens: &Path) {
+    let paths = fs::read_dir(wardens).into_iter().flatten().flatten().map(|entry| entry.path());
+    for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION)) {
+        let owner = path.file_stem().and_then(|stem| stem.to_str()?.strip_prefix("job-")?.split('-').next());
+        if owner.is_none_or(|pid| matches!(Path::new("/proc").join(pid).try_exists(), Ok(false))) {
+            // The next sweep tries again.
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+fn path_of(wardens: &Path, process: &Process) -> PathBuf {
+    wardens.join(format!("job-{}-{}.{EXTENSION}", process.pid, process.start_ticks))
+}
+
+const EXTENSION: &str = "losses";
+
+/// Bounds the walk from a process up to its job's parent.
+const ANCESTORS_MAX: usize = 4096;
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn a_loss_reaches_the_inbox_of_an_ancestor_only() {
+        let wardens = tempfile::tempdir().unwrap();
+        let mut sleeper = Command::new("sleep").arg("60").spawn().unwrap();
+        let [own, child] = [std::process::id(), sleeper.id()].map(|pid| proc::process(pid).unwrap());
+        let [above, below] = [&own, &child].map(|process| Inbox::create(wardens.path(), process).unwrap());
+        report(wardens.path(), &own, "not a descendant");
+        report(wardens.path(), &child, "lost with\nbravo");
+        report(wardens.path(), &child, "again");
+        sleeper.kill().unwrap();
+        sleeper.wait().unwrap();
+        assert_eq!((above.first().as_deref(), below.first()), (Some("lost with bravo"), None));
+        sweep(wardens.path());
+        assert!(above.0.exists() && !below.0.exists());
+    }
+}

@@ -1,0 +1,73 @@
+//! The mark that identifies the descendants of a run without a tracer, filter or library.
+//!
+//! The mark is the soft `RLIMIT_LOCKS`. Linux ignores that limit, and it survives `fork`, `exec`, `setsid` and a cleared
+//! environment. A control group would take the program out of its login session, and most containers cannot create one.
+//! Any process can set any mark, so a mark counts only for processes of the run's user.
+
+use std::io;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde::{Deserialize, Serialize};
+
+use crate::proc;
+
+/// Identifies a run by the PID and start time of its first process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Mark(u64);
+
+impl Mark {
+    /// Returns the mark of the run that starts with this process.
+    #[must_use]
+    pub fn new(pid: u32, start_ticks: u64) -> Mark {
+        Mark(BASE | (start_ticks << PID_BITS | u64::from(pid)) & (BASE - 1))
+    }
+
+    /// Reads the mark of a process, if it has one. `prlimit` would need `CAP_SYS_RESOURCE`.
+    #[must_use]
+    pub fn of(pid: u32) -> Option<Mark> {
+        let limits = proc::short(&format!("/proc/{pid}/limits"))?;
+        let line = limits.lines().find_map(|line| line.strip_prefix("Max file locks"))?;
+        let soft: u64 = line.split_whitespace().next()?.parse().ok()?;
+        (soft & !(BASE - 1) == BASE).then_some(Mark(soft))
+    }
+
+    /// Marks the calling process and its future descendants.
+    ///
+    /// # Errors
+    /// If the hard limit is lower than the mark. Descendants are then found through their parents only.
+    pub fn apply(self) -> io::Result<()> {
+        let limit = Rlimit { current: Some(self.0), ..getrlimit(Resource::Locks) };
+        Ok(setrlimit(Resource::Locks, limit)?)
+    }
+}
+
+/// Far above any limit that somebody would set on purpose.
+const BASE: u64 = 1 << 62;
+
+/// `PID_MAX_LIMIT` is 2^22.
+const PID_BITS: u32 = 22;
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn a_mark_survives_fork_setsid_and_an_empty_environment() {
+        let mark = Mark::new(4_194_303, 123_456_789);
+        assert_ne!(mark, Mark::new(4_194_303, 123_456_790));
+        for (limit, expected) in [(mark.0.to_string(), Some(mark)), ("100".to_owned(), None)] {
+            let script = format!("ulimit -S -x {limit}; setsid -w env -i /bin/sh -c 'echo $$; read line'");
+            let mut command = Command::new("bash");
+            command.args(["-c", &script]).stdin(Stdio::piped()).stdout(Stdio::piped());
+            let mut shell = command.spawn().unwrap();
+            let mut pid = String::new();
+            BufReader::new(shell.stdout.take().unwrap()).read_line(&mut pid).unwrap();
+            let found = Mark::of(pid.trim().parse().unwrap());
+            shell.wait().unwrap();
+            assert_eq!(found, expected);
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Whether a process will run long enough to repay what its migration costs its home.
+//!
+//! A crowded home's CPU is the limit of a build or a script: home captures and sends the memory, and then executes every
+//! forwarded call. A short process that leaves can therefore cost home more than finishing it there.
+
+use super::tunables::Tunables;
+
+/// A process at its home, with its sharers.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Candidate {
+    /// CPU-seconds that it has used.
+    pub age_s: f64,
+    /// CPU-seconds that it has wanted, whether it ran or waited for a core.
+    pub wanted_s: f64,
+    /// Resident memory, in MiB.
+    pub mem_mib: f64,
+    /// Calls that would be forwarded, per CPU-second.
+    pub calls_per_cpu_s: f64,
+}
+
+/// Returns whether the candidate's remaining work is a multiple of what its migration costs home.
+///
+/// `earlier_s` holds the CPU-seconds of earlier runs of the same program, and is empty if too few are known.
+#[must_use]
+pub fn repays(candidate: &Candidate, earlier_s: &[f64], tunables: &Tunables) -> bool {
+    let remaining_s = remaining_s(candidate, earlier_s);
+    let mem_mib = candidate.mem_mib;
+    let memory_s =
+        SMALL_MIB_S * mem_mib.min(SMALL_MIB) + (mem_mib - SMALL_MIB).max(0.0) / tunables.bandwidth_mib_s;
+    let calls_s = CALL_S * candidate.calls_per_cpu_s * remaining_s;
+    remaining_s >= FACTOR * (FIXED_S + memory_s + calls_s)
+}
+
+fn remaining_s(candidate: &Candidate, earlier_s: &[f64]) -> f64 {
+    let Candidate { age_s, wanted_s, .. } = *candidate;
+    let mut longer: Vec<f64> = earlier_s.iter().copied().filter(|run_s| *run_s > age_s).collect();
+    longer.sort_by(f64::total_cmp);
+    match longer.get(longer.len() / 2) {
+        Some(median_s) => median_s - age_s,
+        // Runs are sampled, so each was a little longer than recorded.
+        None if earlier_s.iter().any(|run_s| 2.0 * run_s > age_s) => age_s,
+        // On a crowded node no process gets old, so part of its waiting counts as age.
+        None => age_s.max(wanted_s / WANTED_PER_AGE),
+    }
+}
+
+/// CPU-seconds that home spends on executing one forwarded call.
+pub const CALL_S: f64 = 50e-6;
+
+/// CPU-seconds that a process must have wanted to count as having used one.
+pub const WANTED_PER_AGE: f64 = 4.0;
+
+/// CPU-seconds that any migration costs home.
+const FIXED_S: f64 = 0.02;
+
+/// CPU-seconds per MiB for the first [`SMALL_MIB`], which are mostly scattered pages of programs and libraries.
+const SMALL_MIB_S: f64 = 0.005;
+
+const SMALL_MIB: f64 = 32.0;
+
+/// The remaining work must be this many times the cost.
+const FACTOR: f64 = 3.0;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const COMPILER: Candidate =
+        Candidate { age_s: 0.05, wanted_s: 1.0, mem_mib: 30.0, calls_per_cpu_s: 500.0 };
+
+    fn goes(candidate: Candidate, earlier_s: &[f64]) -> bool {
+        repays(&candidate, earlier_s, &Tunables::default())
+    }
+
+    #[test]
+    fn earlier_runs_decide_for_a_young_process() {
+        assert!(goes(COMPILER, &[5.0, 6.0, 4.0]));
+        assert!(!goes(COMPILER, &[0.2, 0.1, 0.3]));
+        assert!(
+            !goes(Candidate { wanted_s: 60.0, ..COMPILER }, &[0.04, 0.03, 0.04]),
+            "however long it has waited"
+        );
+        assert!(!goes(Candidate { age_s: 4.8, ..COMPILER }, &[5.0, 5.1, 4.9]), "it is about to end");
+    }
+
+    #[test]
+    fn a_process_that_outlives_the_short_runs_is_one_of_the_long_ones() {
+        let mixed = [0.1, 0.2, 0.1, 0.2, 6.0];
+        assert!(!goes(COMPILER, &mixed));
+        assert!(goes(Candidate { age_s: 0.25, ..COMPILER }, &mixed));
+        assert!(goes(Candidate { age_s: 2.0, ..COMPILER }, &mixed[..4]));
+    }
+
+    #[test]
+    fn an_unknown_process_leaves_the_sooner_the_smaller_it_is() {
+        assert!(goes(Candidate { mem_mib: 4.0, ..COMPILER }, &[]));
+        assert!(!goes(COMPILER, &[]));
+        assert!(goes(Candidate { wanted_s: 4.0, ..COMPILER }, &[]));
+    }
+
+    #[test]
+    fn a_process_whose_calls_would_keep_home_busy_stays() {
+        assert!(!goes(Candidate { age_s: 100.0, calls_per_cpu_s: 10_000.0, ..COMPILER }, &[]));
+    }
+}

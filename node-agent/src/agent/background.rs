@@ -1,0 +1,53 @@
+//! Measurements that may block or take long, run off the agent's thread and within a share of one core.
+
+use std::time::{Duration, Instant};
+
+use machine::proc::processor_time;
+use tokio::sync::oneshot::{self, error::TryRecvError};
+
+/// Runs one measurement at a time. The owner polls for the result.
+///
+/// Reading a process's mappings waits for a lock that the process can hold, so owners keep one of these for each user.
+#[derive(Debug)]
+pub(super) struct Background<T> {
+    running: Option<oneshot::Receiver<(T, Duration)>>,
+    /// When the last measurement was started, and the CPU time that it took.
+    last: (Instant, Duration),
+}
+
+impl<T> Default for Background<T> {
+    fn default() -> Background<T> {
+        Background { running: None, last: (Instant::now(), Duration::ZERO) }
+    }
+}
+
+impl<T: Send + 'static> Background<T> {
+    /// Returns the result of the running measurement once it is complete.
+    pub(super) fn take(&mut self) -> Option<T> {
+        let received = self.running.as_mut()?.try_recv();
+        if matches!(received, Err(TryRecvError::Empty)) {
+            return None;
+        }
+        self.running = None;
+        let (result, cost) = received.ok()?;
+        self.last.1 = cost;
+        Some(result)
+    }
+
+    /// Returns whether another measurement keeps the total within `1/divisor` of a core.
+    pub(super) fn is_ready(&self, divisor: u32) -> bool {
+        self.running.is_none() && self.last.0.elapsed() >= self.last.1 * divisor
+    }
+
+    /// Starts a measurement.
+    pub(super) fn start(&mut self, measure: impl FnOnce() -> T + Send + 'static) {
+        let (sender, receiver) = oneshot::channel();
+        (self.running, self.last.0) = (Some(receiver), Instant::now());
+        tokio::task::spawn_blocking(move || {
+            let before = processor_time();
+            let result = measure();
+            // The owner may have lost interest.
+            let _ = sender.send((result, processor_time().saturating_sub(before)));
+        });
+    }
+}

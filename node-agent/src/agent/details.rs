@@ -1,0 +1,227 @@
+//! What a node reports beside its [`Report`](super::protocol::Report), to the peers that understand it: process trees, the
+//! usage of tasks, and the usage of guests.
+
+use std::time::{Duration, Instant};
+
+use cluster::queue::TaskId;
+use policy::balance::NodeNumber;
+use serde::{Deserialize, Serialize};
+use transport::text::cut;
+use transport::{NodeId, ProcessId};
+use tui::model::{Lineage, ProcessRef, View};
+
+use super::Agent;
+use super::access::Caller;
+use super::peers::Peers;
+use super::rights::Action;
+use crate::view::PROCESSES_MAX;
+
+/// The capability of a node that accepts [`Details`], enforces memory limits and ends the leftovers of jobs.
+pub(super) const MANAGES_TREES: &str = "manages process trees";
+
+/// One node's details. They are sent once a second while there are any.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Details {
+    /// The managed processes that have a managed parent, a job or an obstacle.
+    pub processes: Vec<TreeNode>,
+    /// The tasks with processes whose home the sender is.
+    pub tasks: Vec<TaskUsage>,
+    /// The jobs whose tasks cannot leave the sender, each with the reason.
+    pub immobile: Vec<(u64, String)>,
+    /// The receiver's families that are, or were just now, guests of the sender.
+    pub stays: Vec<Stay>,
+}
+
+/// A process's place in its run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TreeNode {
+    /// Its PID at home.
+    pub pid: u32,
+    /// Its parent, if that is managed.
+    pub parent: Option<u32>,
+    /// Its job or task, as users name it.
+    pub job: Option<String>,
+    /// Whether it cannot migrate. The reason can name files, so it stays at home.
+    pub is_held: bool,
+}
+
+/// Sums over the process tree of a task, across nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskUsage {
+    /// The task.
+    pub task: TaskId,
+    /// Its attempt.
+    pub attempt: u32,
+    /// The program has ended, and these are its leftovers.
+    pub is_over: bool,
+    /// Number of processes.
+    pub processes: u32,
+    /// CPU time, including that of processes that have ended.
+    pub cpu_ms: u64,
+    /// Memory in use, with shared pages counted once.
+    pub memory_bytes: u64,
+    /// The nodes where its processes are, the busiest first.
+    pub nodes: Vec<NodeNumber>,
+}
+
+/// The usage of one family during one stay at a guest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stay {
+    /// The family's first process.
+    pub family: ProcessId,
+    /// PID of the guest warden, which identifies the stay.
+    pub warden: u32,
+    /// CPU time since the family arrived.
+    pub cpu_ms: u64,
+    /// Memory in use; `None` once the stay is over.
+    pub memory_bytes: Option<u64>,
+}
+
+impl Details {
+    /// Cuts every list to a length that fits a message.
+    #[must_use]
+    pub(super) fn bounded(mut self) -> Details {
+        self.processes.truncate(PROCESSES_MAX);
+        self.processes
+            .iter_mut()
+            .flat_map(|process| &mut process.job)
+            .for_each(|job| cut(job, LABEL_BYTES_MAX));
+        self.tasks.truncate(TASKS_MAX);
+        self.tasks.iter_mut().for_each(|task| task.nodes.truncate(NODES_MAX));
+        self.immobile.truncate(IMMOBILE_MAX);
+        self.immobile.iter_mut().for_each(|(_, reason)| cut(reason, REASON_BYTES_MAX));
+        self.stays.truncate(STAYS_MAX);
+        self
+    }
+}
+
+impl Peers {
+    /// Returns a peer's details unless they are out of date.
+    pub(super) fn details(&self, id: NodeId) -> Option<&Details> {
+        let (details, at) = self.get(id)?.details.as_ref()?;
+        (at.elapsed() < self.details_lifetime()).then_some(details)
+    }
+
+    /// Returns the time in which every peer is sent several reports.
+    pub(super) fn details_lifetime(&self) -> Duration {
+        Duration::from_secs(3 * u64::from(self.turn_s()) + 2)
+    }
+}
+
+impl Agent {
+    /// Gathers this node's details, with the stays of all homes.
+    pub(super) fn own_details(&mut self) -> Details {
+        let node = |pid| {
+            let (parent, job) = self.parent_and_job(pid);
+            let is_held = self.programs.hold(pid).is_some();
+            (parent.is_some() || job.is_some() || is_held).then_some(TreeNode { pid, parent, job, is_held })
+        };
+        let processes =
+            self.reporter.report.processes.iter().filter_map(|process| node(process.pid)).collect();
+        let (tasks, immobile) =
+            (self.jobs.usage.tasks.clone(), self.jobs.usage.immobile.clone().into_iter().collect());
+        let stays = self.programs.guest_meter.measure(
+            &self.programs.families,
+            self.programs.nursery.cpu_times(),
+            self.peers.details_lifetime(),
+        );
+        Details { processes, tasks, immobile, stays }
+    }
+
+    /// Returns the part of `all` to send to a peer. Empty details are sent only to replace earlier ones.
+    pub(super) fn details_for(&mut self, id: NodeId, all: &Details) -> Option<Details> {
+        if !self.peers.affirms(id, MANAGES_TREES) {
+            return None;
+        }
+        let mut details = all.clone();
+        details.stays.retain(|stay| stay.family.home == id);
+        let has_any = details != Details::default();
+        let had_any = std::mem::replace(&mut self.peers.entry(id).was_sent_details, has_any);
+        (has_any || had_any).then(|| details.bounded())
+    }
+
+    pub(super) fn on_details(&mut self, id: NodeId, details: Details) {
+        let mut details = details.bounded();
+        self.programs.on_stays(id, &self.peers.name_of(id), &std::mem::take(&mut details.stays));
+        self.peers.entry(id).details = Some((details, Instant::now()));
+    }
+
+    /// Adds the lineage of the listed processes to a view.
+    pub(super) fn add_lineage(&self, view: &mut View, caller: Caller) {
+        let held_at = |home: &str| format!("its owner can see why with `homing why` at {home}");
+        let own = view.processes.iter().filter(|process| process.home == view.node).filter_map(|process| {
+            let may_read = caller.may(Action::ReadCommand, self.programs.care.get(process.pid)?.uid);
+            let hold =
+                self.programs.hold(process.pid).map(|hold| if may_read { hold } else { held_at(&view.node) });
+            let (parent, job) = self.parent_and_job(process.pid);
+            Some(Lineage { process: process.id(), parent, job, hold })
+        });
+        let others = self.peers.members.iter().flat_map(|member| {
+            let nodes = self.peers.details(member.id).into_iter().flat_map(|details| &details.processes);
+            nodes.map(move |node| Lineage {
+                process: ProcessRef { home: member.name.clone(), pid: node.pid },
+                parent: node.parent,
+                job: node.job.clone(),
+                hold: node.is_held.then(|| held_at(&member.name)),
+            })
+        });
+        view.lineage = own.chain(others).collect();
+    }
+
+    fn parent_and_job(&self, pid: u32) -> (Option<u32>, Option<String>) {
+        let care = &self.programs.care;
+        let parent =
+            care.seen(pid).map(|seen| seen.process.parent).filter(|parent| care.get(*parent).is_some());
+        (parent, self.programs.attempt_of(pid).map(|attempt| attempt.label.clone()))
+    }
+}
+
+const TASKS_MAX: usize = 2000;
+
+/// Nodes that are listed for one task.
+const NODES_MAX: usize = 32;
+
+const IMMOBILE_MAX: usize = 256;
+
+const STAYS_MAX: usize = 2048;
+
+const LABEL_BYTES_MAX: usize = 32;
+
+const REASON_BYTES_MAX: usize = 400;
+
+#[cfg(test)]
+mod tests {
+    use transport::wire;
+
+    use super::*;
+    use crate::agent::protocol::PeerRequest;
+
+    #[test]
+    fn the_largest_details_fit_a_message() {
+        let long = "€".repeat(500);
+        let (task, family) = (
+            TaskId { job: u64::MAX, index: u32::MAX },
+            ProcessId { home: NodeId([255; 32]), pid: u32::MAX, start_ticks: u64::MAX },
+        );
+        let usage = TaskUsage {
+            task,
+            attempt: u32::MAX,
+            is_over: true,
+            processes: u32::MAX,
+            cpu_ms: u64::MAX,
+            memory_bytes: u64::MAX,
+            nodes: vec![NodeNumber(u32::MAX); 100],
+        };
+        let node = TreeNode { pid: u32::MAX, parent: Some(u32::MAX), job: Some(long.clone()), is_held: true };
+        let details = Details {
+            processes: vec![node; 5000],
+            tasks: vec![usage; 5000],
+            immobile: vec![(u64::MAX, long); 5000],
+            stays: vec![
+                Stay { family, warden: u32::MAX, cpu_ms: u64::MAX, memory_bytes: Some(u64::MAX) };
+                5000
+            ],
+        };
+        wire::check(&PeerRequest::Details(Box::new(details.bounded()))).unwrap();
+    }
+}

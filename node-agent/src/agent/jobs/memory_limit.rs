@@ -1,0 +1,115 @@
+//! Enforces `--mem-limit`: the home adds up a task's memory on all nodes, and kills the task when two consecutive
+//! measurements exceed the limit.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use cluster::State as ClusterState;
+use cluster::queue::{End, TaskId};
+use jobs::record::{Record, Started};
+use jobs::tree;
+use machine::mark::Mark;
+use machine::proc::{self, Memory};
+
+use super::Jobs;
+use super::usage::Away;
+use crate::agent::background::Background;
+use crate::agent::peers::Peers;
+use crate::agent::programs::Programs;
+
+/// The measurements under way, by user, and the attempts whose last one exceeded their limit.
+#[derive(Debug, Default)]
+pub(super) struct Enforcer {
+    by_user: HashMap<u32, Background<Vec<(Limited, u64)>>>,
+    suspects: HashSet<Mark>,
+}
+
+/// A running attempt with a limit.
+#[derive(Clone, Debug)]
+struct Limited {
+    task: TaskId,
+    attempt: u32,
+    started: Started,
+    limit_bytes: u64,
+}
+
+impl Jobs {
+    /// Collects measurements and starts new ones. Returns the PID and a message for each task that it kills.
+    pub(super) fn enforce_memory_limits(
+        &mut self,
+        programs: &Programs,
+        peers: &Peers,
+        state: &ClusterState,
+    ) -> Vec<(u32, String)> {
+        let mut running: HashMap<u32, Vec<Limited>> = HashMap::new();
+        for (task, own) in &self.own {
+            let Some(job) = state.queue.job(task.job) else { continue };
+            let (Some(limit_bytes), Some(started)) = (job.spec.memory_limit_bytes(), &own.program) else {
+                continue;
+            };
+            if let Some(attempt) = programs.attempt_of(started.pid).filter(|attempt| attempt.task == *task) {
+                let limited =
+                    Limited { task: *task, attempt: attempt.number, started: started.clone(), limit_bytes };
+                running.entry(job.owner.uid).or_default().push(limited);
+            }
+        }
+        let Enforcer { by_user, suspects } = &mut self.enforcer;
+        let marks: HashSet<Mark> = running.values().flatten().map(|limited| limited.started.mark()).collect();
+        suspects.retain(|mark| marks.contains(mark));
+        let mut killed = Vec::new();
+        for (limited, used_bytes) in by_user.values_mut().filter_map(Background::take).flatten() {
+            let mark = limited.started.mark();
+            if used_bytes <= limited.limit_bytes || !marks.contains(&mark) {
+                suspects.remove(&mark);
+            } else if !suspects.insert(mark) {
+                let end = End::out_of_memory(used_bytes, limited.limit_bytes);
+                let label = state.queue.job(limited.task.job).map(|job| job.label(limited.task.index));
+                killed.push((limited.started.pid, format!("job {}: {end}", label.unwrap_or_default())));
+                tokio::spawn(kill(
+                    Record::of(&self.dir, limited.task, limited.attempt),
+                    limited.started,
+                    end,
+                ));
+            }
+        }
+        by_user.retain(|uid, background| running.contains_key(uid) || !background.is_ready(DIVISOR));
+        for (uid, tasks) in running {
+            let background = by_user.entry(uid).or_default();
+            if background.is_ready(DIVISOR) {
+                // The tree is walked rather than taken from the managed processes, which `run --alone` would escape.
+                let walk = |limited: Limited| {
+                    let pids = tree::pids(&limited.started);
+                    (Away::of(programs, peers, &pids), pids, limited)
+                };
+                let trees: Vec<_> = tasks.into_iter().map(walk).collect();
+                background.start(move || {
+                    trees.into_iter().map(|(away, pids, limited)| measure(limited, pids, &away)).collect()
+                });
+            }
+        }
+        killed
+    }
+}
+
+fn measure(limited: Limited, mut pids: Vec<u32>, away: &Away) -> (Limited, u64) {
+    pids.retain(|pid| !away.pids.contains(pid));
+    // Resident sizes are cheap to read, and an upper bound.
+    let resident_bytes =
+        pids.iter().filter_map(|pid| proc::process(*pid)).map(|process| process.rss_bytes).sum();
+    let home_bytes = match away.total_with(resident_bytes) <= limited.limit_bytes {
+        true => resident_bytes,
+        false => Memory::proportional_sum(&pids),
+    };
+    (limited, away.total_with(home_bytes))
+}
+
+async fn kill(record: Record, started: Started, end: End) {
+    let written = tokio::task::spawn_blocking(move || record.impose_end(&end)).await;
+    if let Ok(Err(error)) = written {
+        tracing::warn!(%error, "cannot record that process {} is killed for its memory", started.pid);
+    }
+    tree::kill_after(&started, Duration::ZERO).await;
+}
+
+/// Measuring the tasks of one user takes at most 10 % of a core.
+const DIVISOR: u32 = 10;

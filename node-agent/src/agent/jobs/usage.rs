@@ -1,0 +1,211 @@
+//! Sums over the process trees of the tasks whose home this node is, and which jobs cannot leave it.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
+
+use cluster::State as ClusterState;
+use cluster::membership::node_number;
+use machine::mark::Mark;
+use machine::proc;
+use policy::balance::NodeNumber;
+use transport::NodeId;
+
+use super::{Context, Jobs};
+use crate::agent::details::TaskUsage;
+use crate::agent::peers::Peers;
+use crate::agent::programs::Programs;
+use crate::agent::programs::runs::Attempt;
+
+/// The result of the last update.
+#[derive(Debug, Default)]
+pub(in crate::agent) struct Usage {
+    pub(in crate::agent) tasks: Vec<TaskUsage>,
+    /// Jobs whose tasks cannot leave this node, with the reason. A job stays here between its tasks.
+    pub(in crate::agent) immobile: BTreeMap<u64, String>,
+    /// For each job's run: its number of processes, and the CPU time of the orphans that its parent had reaped, in ticks.
+    reaped: HashMap<Mark, (usize, u64)>,
+    updates: u32,
+}
+
+impl Usage {
+    /// Recomputes everything from the latest readings. `balances` says whether this node moves processes by load.
+    pub(super) fn update(
+        &mut self,
+        programs: &Programs,
+        peers: &Peers,
+        state: &ClusterState,
+        balances: bool,
+    ) {
+        self.updates = self.updates.wrapping_add(1);
+        let mut trees: BTreeMap<Mark, (&Attempt, Vec<u32>)> = BTreeMap::new();
+        for (pid, cared) in programs.care.iter() {
+            if let Some((mark, attempt)) = cared.run.and_then(|run| programs.runs.attempt(run)) {
+                trees.entry(mark).or_insert((attempt, Vec::new())).1.push(pid);
+            }
+        }
+        self.reaped.retain(|mark, _| trees.contains_key(mark));
+        self.tasks.clear();
+        let (mut held, mut mobile) = (BTreeMap::new(), HashSet::new());
+        for (mark, (attempt, pids)) in &trees {
+            let readings =
+                || pids.iter().filter_map(|pid| programs.care.seen(*pid)).map(|seen| &seen.process);
+            let home_ticks: u64 =
+                readings().map(|process| process.cpu_ticks + process.children_cpu_ticks).sum();
+            let home_ms =
+                (home_ticks + self.reaped_ticks(*mark, attempt, pids.len())) * (1000 / proc::TICKS_PER_S);
+            let away = Away::of(programs, peers, pids);
+            let at_home = readings().filter(|process| !away.pids.contains(&process.pid));
+            let home_bytes: u64 = at_home
+                .map(|process| {
+                    process.rss_bytes.saturating_sub(programs.inspector.overcount_bytes(process.pid))
+                })
+                .sum();
+            self.tasks.push(TaskUsage {
+                task: attempt.task,
+                attempt: attempt.number,
+                is_over: attempt.is_over,
+                processes: u32::try_from(pids.len()).unwrap_or(u32::MAX),
+                cpu_ms: home_ms.saturating_add(programs.runs.get(*mark).map_or(0, |run| run.away_cpu_ms)),
+                memory_bytes: away.total_with(home_bytes),
+                nodes: nodes(programs, peers, pids),
+            });
+            match mobility(programs, pids, balances).filter(|_| !attempt.is_over) {
+                Some(Mobility::Held(reason)) if away.pids.is_empty() => {
+                    drop(held.insert(attempt.task.job, reason))
+                }
+                Some(Mobility::Free) => drop(mobile.insert(attempt.task.job)),
+                _ => {}
+            }
+        }
+        self.immobile.retain(|job, _| !mobile.contains(job));
+        self.immobile.append(&mut held);
+        self.immobile.retain(|job, _| state.queue.job(*job).is_some_and(|job| !job.is_over()));
+    }
+
+    /// Reads the job's parent when the tree has changed, and now and then for orphans that no scan has seen.
+    fn reaped_ticks(&mut self, mark: Mark, attempt: &Attempt, processes: usize) -> u64 {
+        let Some((pid, start_ticks)) = attempt.subreaper else { return 0 };
+        let (count, ticks) = self.reaped.entry(mark).or_default();
+        if std::mem::replace(count, processes) != processes
+            || self.updates.wrapping_add(pid).is_multiple_of(PARENT_EVERY)
+        {
+            let parent = proc::process(pid).filter(|parent| parent.start_ticks == start_ticks);
+            *ticks = parent.map_or(*ticks, |parent| parent.children_cpu_ticks);
+        }
+        *ticks
+    }
+}
+
+/// The part of a process tree that is at guests.
+pub(super) struct Away {
+    pub(super) pids: HashSet<u32>,
+    bytes: u64,
+    /// What the processes that have returned home would share if they had never left.
+    copied_bytes: u64,
+}
+
+impl Away {
+    pub(super) fn of(programs: &Programs, peers: &Peers, pids: &[u32]) -> Away {
+        let tree: HashSet<u32> = pids.iter().copied().collect();
+        let copied = |pid| programs.care.get(pid).map_or(0, |cared| cared.copied_bytes);
+        let mut away = Away { pids: HashSet::new(), bytes: 0, copied_bytes: 0 };
+        let families = programs.families.homes().map(|family| &family.status);
+        for status in families.filter(|status| status.at != status.home_name) {
+            let members = status.processes.iter().map(|process| process.pid);
+            let Some(member) = members.clone().find(|pid| tree.contains(pid)) else { continue };
+            away.pids.extend(members.clone());
+            let reported = programs.away.memory_bytes(&status.process, &status.at);
+            // Guests of earlier releases report resident sizes only, which overlap among several processes.
+            let resident = || programs.body_bytes(member, peers) / status.processes.len() as u64;
+            let bytes = reported.unwrap_or_else(resident).saturating_sub(members.map(copied).sum());
+            away.bytes = away.bytes.saturating_add(bytes);
+        }
+        let has_returned = |pid: &u32| {
+            !away.pids.contains(pid) && programs.care.get(*pid).is_some_and(|cared| cared.moves > 0)
+        };
+        let returned = pids.iter().copied().filter(has_returned).filter_map(|pid| programs.care.seen(pid));
+        away.copied_bytes = returned.map(|seen| copied(seen.process.pid).min(seen.process.rss_bytes)).sum();
+        away
+    }
+
+    /// Returns the memory of the whole tree, given that of its processes at home.
+    pub(super) fn total_with(&self, home_bytes: u64) -> u64 {
+        home_bytes.saturating_add(self.bytes).saturating_sub(self.copied_bytes)
+    }
+}
+
+enum Mobility {
+    /// Every process that computes at home is held there.
+    Held(String),
+    /// A process has computed for a while and nothing holds it.
+    Free,
+}
+
+/// Returns `None` while the task's processes give no evidence.
+fn mobility(programs: &Programs, pids: &[u32], balances: bool) -> Option<Mobility> {
+    let readings = pids.iter().filter_map(|pid| programs.care.seen(*pid));
+    let mut reason = None;
+    for process in readings.filter(|seen| seen.busy_looks >= BUSY_LOOKS_MIN).map(|seen| &seen.process) {
+        let pinned = || programs.is_process_pinned(process.pid).then(|| "it is pinned".to_owned());
+        let unbalanced = || (!balances).then(|| "that node moves nothing by load".to_owned());
+        match programs.hold(process.pid).or_else(pinned).or_else(unbalanced) {
+            Some(hold) => reason = Some(format!("{}: {hold}", process.comm)),
+            None => {
+                return proc::age(process.start_ticks)
+                    .filter(|age| *age >= SETTLED_AFTER)
+                    .map(|_| Mobility::Free);
+            }
+        }
+    }
+    reason.map(Mobility::Held)
+}
+
+/// Returns the nodes of a tree's processes, those with most of its CPU use first.
+fn nodes(programs: &Programs, peers: &Peers, pids: &[u32]) -> Vec<NodeNumber> {
+    // Per node: processes that compute, and whether the first process is there.
+    let mut scores: BTreeMap<NodeId, (u32, bool)> = BTreeMap::new();
+    let first = pids.iter().min_by_key(|pid| programs.care.get(**pid).map(|cared| cared.start_ticks));
+    for pid in pids {
+        let Ok(node) = peers.id_of(&programs.residence(*pid)) else { continue };
+        let computes = match peers.get(node).and_then(|peer| peer.report.as_ref()) {
+            Some(report) => report.bodies.iter().any(|body| {
+                body.pid == *pid
+                    && body.family.home == programs.nursery.node_id
+                    && body.cpu_percent >= COMPUTING_PERCENT
+            }),
+            None => programs.care.seen(*pid).is_some_and(|seen| seen.busy_looks > 0),
+        };
+        let score = scores.entry(node).or_default();
+        *score = (score.0 + u32::from(computes), score.1 || first == Some(pid));
+    }
+    let mut nodes: Vec<_> = scores.into_iter().collect();
+    nodes.sort_by_key(|(_, score)| std::cmp::Reverse(*score));
+    nodes.into_iter().map(|(node, _)| node_number(node)).collect()
+}
+
+impl Jobs {
+    /// Iterates over the usage of all tasks in the cluster, each with its home.
+    pub(super) fn all_usage<'a>(
+        &'a self,
+        context: &'a Context<'_>,
+    ) -> impl Iterator<Item = (NodeId, &'a TaskUsage)> {
+        let others = context
+            .peers
+            .members
+            .iter()
+            .filter_map(|member| Some((member.id, &context.peers.details(member.id)?.tasks)));
+        let homes = std::iter::once((self.me.id, &self.usage.tasks)).chain(others);
+        homes.flat_map(|(home, tasks)| tasks.iter().map(move |usage| (home, usage)))
+    }
+}
+
+/// Consecutive readings, a second apart, in which a process must want a core to count as computing.
+const BUSY_LOOKS_MIN: u32 = 2;
+
+/// A younger process may not have opened yet what will hold it.
+const SETTLED_AFTER: Duration = Duration::from_secs(10);
+
+const COMPUTING_PERCENT: f32 = 2.0;
+
+/// Updates between two readings of a job's parent.
+const PARENT_EVERY: u32 = 8;

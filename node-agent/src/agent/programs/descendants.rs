@@ -1,0 +1,176 @@
+//! Starts runs and finds their descendants.
+//!
+//! The agent lists `/proc` whenever the kernel has handed out a PID, and reads only the entries that are new. The cost
+//! depends on the processes that exist at that moment, not on how many came and went. The process connector would tell of
+//! each fork, but does not work in namespaces.
+
+use std::collections::HashMap;
+use std::fs;
+use std::os::unix::fs::DirEntryExt;
+use std::time::{Duration, Instant};
+
+use jobs::record::Started;
+use machine::mark::Mark;
+use machine::proc::{self, Process};
+use wardens::confined;
+
+use super::Programs;
+use super::runs::{Attempt, Run};
+
+/// What is known of the node's processes from earlier scans.
+#[derive(Debug, Default)]
+pub(in crate::agent) struct Scanner {
+    last_pid: Option<String>,
+    entries: HashMap<u32, Entry>,
+    found_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    /// A new process gets a new inode in `/proc`, even if it reuses a PID.
+    inode: u64,
+    /// `None` once the process is known to belong to no run that it could be taken for.
+    origin: Option<Origin>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Origin {
+    start_ticks: u64,
+    parent: u32,
+    mark: Option<Mark>,
+}
+
+impl Scanner {
+    /// Returns whether a process was found so recently that its load is not known yet.
+    pub(in crate::agent) fn has_newcomers(&self) -> bool {
+        self.found_at.is_some_and(|at| at.elapsed() < NEW_FOR)
+    }
+
+    fn refresh(&mut self) {
+        let last_pid =
+            proc::short("/proc/loadavg").and_then(|text| Some(text.split_whitespace().nth(4)?.to_owned()));
+        if last_pid.is_some() && last_pid == self.last_pid {
+            return;
+        }
+        self.last_pid = last_pid;
+        let mut known = std::mem::take(&mut self.entries);
+        for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+            let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+            let same = known.remove(&pid).filter(|known| known.inode == entry.ino());
+            self.entries
+                .insert(pid, same.unwrap_or_else(|| Entry { inode: entry.ino(), origin: Origin::of(pid) }));
+        }
+    }
+}
+
+impl Origin {
+    fn of(pid: u32) -> Option<Origin> {
+        let (parent, start_ticks) = proc::parent_and_start(pid)?;
+        Some(Origin { start_ticks, parent, mark: Mark::of(pid) })
+    }
+}
+
+impl Programs {
+    /// Starts a run with a process that is about to execute its program, and returns the mark that it must apply.
+    pub(in crate::agent) fn start_run(&mut self, process: &Process, is_alone: bool) -> Mark {
+        let mark = Mark::new(process.pid, process.start_ticks);
+        let outer = Mark::of(process.pid).or_else(|| self.run_of(process.parent));
+        let run = self.runs.get_or_insert(mark, Run::new(process.uids[0], proc::now_ticks()));
+        run.is_alone = is_alone;
+        run.outer = run.outer.or(outer.filter(|outer| *outer != mark));
+        self.runs.save();
+        self.care.take_into(process, Some(mark));
+        mark
+    }
+
+    /// Records the run of a job's attempt. Its program may have ended already.
+    pub(in crate::agent) fn start_job_run(&mut self, started: &Started, uid: u32, attempt: Attempt) {
+        let mark = started.mark();
+        self.runs.get_or_insert(mark, Run::new(uid, started.start_ticks)).attempt = Some(attempt);
+        if let Some(process) = started.process() {
+            self.care.take_into(&process, Some(mark));
+        }
+    }
+
+    /// Returns the run of a managed process.
+    pub(in crate::agent) fn run_of(&self, pid: u32) -> Option<Mark> {
+        self.care.get(pid)?.run
+    }
+
+    /// Returns the job's attempt that a managed process belongs to.
+    pub(in crate::agent) fn attempt_of(&self, pid: u32) -> Option<&Attempt> {
+        Some(self.runs.attempt(self.run_of(pid)?)?.1)
+    }
+
+    /// Returns whether the job of a process, if it has one, was submitted to run at `node`.
+    pub(in crate::agent) fn may_be_at(&self, state: &cluster::State, pid: u32, node: &str) -> bool {
+        let job = self.attempt_of(pid).and_then(|attempt| state.queue.job(attempt.task.job));
+        job.is_none_or(|job| job.spec.may_be_at(node))
+    }
+
+    /// Manages the descendants of runs that are not managed yet.
+    pub(in crate::agent) fn find_descendants(&mut self) {
+        if self.runs.is_empty() {
+            self.scanner = Scanner::default();
+            return;
+        }
+        self.scanner.refresh();
+        let subreapers: HashMap<u32, Mark> = self
+            .runs
+            .iter()
+            .filter_map(|(mark, run)| Some((run.attempt.as_ref()?.subreaper?.0, mark)))
+            .collect();
+        let entries = self.scanner.entries.iter().filter(|(pid, _)| self.run_of(**pid).is_none());
+        let mut unclaimed: Vec<(u32, Origin)> =
+            entries.filter_map(|(pid, entry)| Some((*pid, entry.origin?))).collect();
+        // Parents first: a child without the mark is found through its parent.
+        unclaimed.sort_unstable_by_key(|(pid, origin)| (origin.start_ticks, *pid));
+        for (pid, origin) in unclaimed {
+            let by_mark = origin.mark.and_then(|mark| Some((mark, self.runs.get(mark)?)));
+            let by_parent = self.run_of(origin.parent).or_else(|| subreapers.get(&origin.parent).copied());
+            let by_parent = by_parent.and_then(|mark| Some((mark, self.runs.get(mark)?)));
+            if by_mark.or(by_parent).is_none_or(|(_, run)| !self.care.has_room_for(run.uid)) {
+                continue;
+            }
+            let process = proc::process(pid)
+                .filter(|process| !process.zombie && process.start_ticks == origin.start_ticks);
+            let run = process.as_ref().and_then(|process| {
+                let by_mark = by_mark.filter(|(_, run)| run.uid == process.uids[0]);
+                // Descent cannot be forged, so root's runs may contain the processes that they start as other users.
+                let by_parent = by_parent.filter(|(_, run)| {
+                    [0, process.uids[0]].contains(&run.uid) && self.is_parent(origin.parent, process, run)
+                });
+                let (mark, run) = by_mark.or(by_parent)?;
+                (!run.is_alone && process.start_ticks >= run.since_ticks).then_some(mark)
+            });
+            let is_managed = process.zip(run).is_some_and(|(process, run)| self.manage(&process, run));
+            if let Some(entry) = self.scanner.entries.get_mut(&pid).filter(|_| !is_managed) {
+                entry.origin = None;
+            }
+        }
+    }
+
+    /// Checks that `parent` is still the process that the run knows under this PID.
+    fn is_parent(&self, parent: u32, child: &Process, run: &Run) -> bool {
+        let subreaper =
+            run.attempt.as_ref().and_then(|attempt| attempt.subreaper).filter(|(pid, _)| *pid == parent);
+        let start_ticks =
+            subreaper.map(|(_, ticks)| ticks).or_else(|| Some(self.care.get(parent)?.start_ticks));
+        start_ticks.is_some_and(|ticks| ticks <= child.start_ticks && proc::lives(parent, ticks))
+    }
+
+    fn manage(&mut self, process: &Process, run: Mark) -> bool {
+        // Wardens look for bounds along the chain of parents, which ends at an orphan.
+        if let Some(bounds) = self.runs.bounds(run)
+            && let Err(error) = confined::remember(&self.nursery.dir, process.pid, &bounds)
+        {
+            tracing::debug!(%error, "process {} is not managed: cannot confine it", process.pid);
+            return false;
+        }
+        self.scanner.found_at = Some(Instant::now());
+        self.care.take_descendant(process, run)
+    }
+}
+
+/// Long enough for two measurements of a new process.
+const NEW_FOR: Duration = Duration::from_millis(800);

@@ -1,0 +1,208 @@
+//! Inspects the managed processes that are at home: what keeps them there, and whom they share memory with.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::{Duration, Instant};
+
+use machine::proc::{self, Memory, Process};
+use migration::leave::{obstacles, sharers};
+use migration::travel::layout::{self, Side};
+use transport::text::Text;
+
+use crate::agent::background::Background;
+
+/// The latest findings, and the inspections under way.
+#[derive(Debug, Default)]
+pub(in crate::agent) struct Inspector {
+    by_user: HashMap<u32, Background<Vec<Findings>>>,
+    findings: HashMap<u32, Findings>,
+    /// Why the home warden refused the last migration, which checks more than an inspection.
+    refusals: HashMap<u32, Refusal>,
+    /// Processes that may share memory and have not been inspected since.
+    unsettled: HashSet<u32>,
+}
+
+#[derive(Debug)]
+struct Findings {
+    /// The process as it was when the inspection was started.
+    process: Process,
+    at: Instant,
+    hold: Option<String>,
+    memory_ids: Vec<u64>,
+    memory: Memory,
+    is_outdated: bool,
+}
+
+#[derive(Debug)]
+struct Refusal {
+    process: Process,
+    at: Instant,
+    reason: String,
+}
+
+impl Inspector {
+    /// Collects finished inspections and starts those that are due. `at_home` has every plain managed process.
+    pub(in crate::agent) fn tick(&mut self, at_home: &HashMap<u32, &Process>) {
+        let finished = self.by_user.values_mut().filter_map(Background::take).flatten();
+        self.findings.extend(finished.map(|findings| (findings.process.pid, findings)));
+        let is_same = |known: &Process| {
+            at_home
+                .get(&known.pid)
+                .is_some_and(|now| (now.start_ticks, &now.comm) == (known.start_ticks, &known.comm))
+        };
+        let gone = self.findings.extract_if(|_, findings| !is_same(&findings.process));
+        let gone = gone.filter(|(_, findings)| findings.memory.shared_bytes >= SHARED_BYTES_MIN);
+        let users: HashSet<u32> = gone.map(|(_, findings)| findings.process.uids[0]).collect();
+        // The pages that a process shared now count for more in the relatives that remain.
+        for findings in
+            self.findings.values_mut().filter(|findings| users.contains(&findings.process.uids[0]))
+        {
+            findings.is_outdated |= findings.memory.shared_bytes >= SHARED_BYTES_MIN;
+        }
+        self.refusals.retain(|_, refusal| is_same(&refusal.process) && refusal.at.elapsed() < REFUSAL_KEPT);
+
+        // A forked child has not touched the shared pages yet, but its parent has.
+        let has_shmem = |pid: u32| at_home.get(&pid).is_some_and(|process| process.shmem_bytes > 0);
+        let is_unsettled = |process: &Process| match self.findings.get(&process.pid) {
+            None => has_shmem(process.pid) || has_shmem(process.parent),
+            Some(findings) => has_shmem(process.pid) != (findings.process.shmem_bytes > 0),
+        };
+        self.unsettled =
+            at_home.values().filter(|process| is_unsettled(process)).map(|process| process.pid).collect();
+
+        let mut due: HashMap<u32, Vec<&Process>> = HashMap::new();
+        for process in at_home.values().filter(|process| self.is_due(process)) {
+            due.entry(process.uids[0]).or_default().push(process);
+        }
+        self.by_user.retain(|uid, background| due.contains_key(uid) || !background.is_ready(ROUTINE_DIVISOR));
+        for (uid, mut batch) in due {
+            let is_urgent = |process: &Process| self.unsettled.contains(&process.pid);
+            batch.sort_by_key(|process| {
+                (!is_urgent(process), self.findings.get(&process.pid).map(|known| known.at))
+            });
+            let background = self.by_user.entry(uid).or_default();
+            if background.is_ready(if is_urgent(batch[0]) { URGENT_DIVISOR } else { ROUTINE_DIVISOR }) {
+                let batch: Vec<Process> = batch.into_iter().take(BATCH_MAX).cloned().collect();
+                background.start(move || batch.into_iter().map(inspect).collect());
+            }
+        }
+    }
+
+    /// Records that a migration was refused for a reason that lies in the process.
+    pub(in crate::agent) fn note_refusal(&mut self, process: Process, reason: String) {
+        self.refusals.insert(process.pid, Refusal { process, at: Instant::now(), reason });
+    }
+
+    /// Returns why a process cannot leave, if that is known.
+    pub(in crate::agent) fn hold(&self, pid: u32) -> Option<&str> {
+        let found = self.findings.get(&pid).and_then(|findings| findings.hold.as_deref());
+        found.or_else(|| Some(&self.refusals.get(&pid)?.reason))
+    }
+
+    /// Returns whether it is known with which processes this one would migrate.
+    pub(in crate::agent) fn is_settled(&self, pid: u32) -> bool {
+        !self.unsettled.contains(&pid)
+    }
+
+    /// Returns by how much the resident size of a process overstates its share of the memory.
+    pub(in crate::agent) fn overcount_bytes(&self, pid: u32) -> u64 {
+        let memory = self.findings.get(&pid).map(|findings| findings.memory).unwrap_or_default();
+        memory.resident_bytes.saturating_sub(memory.proportional_bytes)
+    }
+
+    /// Returns the groups of two or more processes that share memory, each with its oldest process first.
+    pub(in crate::agent) fn groups(&self) -> Vec<Vec<u32>> {
+        let sharing = self.findings.values().filter(|findings| !findings.memory_ids.is_empty());
+        let by_age: BTreeMap<_, _> =
+            sharing.map(|one| ((one.process.start_ticks, one.process.pid), one)).collect();
+        // Processes of different users never migrate together.
+        let keyed = by_age.into_values().map(|findings| {
+            (
+                findings.process.pid,
+                findings.memory_ids.iter().map(|id| (findings.process.uids[0], *id)).collect(),
+            )
+        });
+        connected(&keyed.collect::<Vec<_>>())
+    }
+
+    fn is_due(&self, process: &Process) -> bool {
+        match self.findings.get(&process.pid) {
+            _ if self.unsettled.contains(&process.pid) => true,
+            None => proc::age(process.start_ticks).is_some_and(|age| age >= FIRST_AFTER),
+            Some(findings) if findings.is_outdated => true,
+            Some(findings) => {
+                findings.at.elapsed() >= AGAIN_AFTER
+                    && (findings.hold.is_some() || findings.process != *process)
+            }
+        }
+    }
+}
+
+fn inspect(process: Process) -> Findings {
+    let pid = process.pid;
+    let lasting =
+        obstacles::of(pid).unwrap_or_default().into_iter().find(|hold| !obstacles::is_passing(hold));
+    let hold = lasting.or_else(|| Some(layout::read(pid, &Side::Home).ok()?.1.first()?.to_string()));
+    Findings {
+        process,
+        at: Instant::now(),
+        hold: hold.map(|hold| Text::from(hold).into()),
+        memory_ids: sharers::memory_ids(pid).unwrap_or_default(),
+        memory: Memory::of(pid).unwrap_or_default(),
+        is_outdated: false,
+    }
+}
+
+/// Groups the processes that are connected through common keys, keeping their order. Single ones are left out.
+pub(in crate::agent) fn connected(processes: &[(u32, Vec<(u32, u64)>)]) -> Vec<Vec<u32>> {
+    let mut leaders: Vec<usize> = (0..processes.len()).collect();
+    let leader = |leaders: &[usize], mut index: usize| {
+        while leaders[index] != index {
+            index = leaders[index];
+        }
+        index
+    };
+    let mut first_with = HashMap::new();
+    for (index, (_, keys)) in processes.iter().enumerate() {
+        for key in keys {
+            let (one, other) =
+                (leader(&leaders, *first_with.entry(key).or_insert(index)), leader(&leaders, index));
+            leaders[one.max(other)] = one.min(other);
+        }
+    }
+    let mut groups: BTreeMap<usize, Vec<u32>> = BTreeMap::new();
+    for (index, (pid, _)) in processes.iter().enumerate() {
+        groups.entry(leader(&leaders, index)).or_default().push(*pid);
+    }
+    groups.into_values().filter(|group| group.len() > 1).collect()
+}
+
+/// Most processes end sooner, and are never inspected.
+const FIRST_AFTER: Duration = Duration::from_secs(1);
+
+const AGAIN_AFTER: Duration = Duration::from_secs(5);
+
+/// As long as the balancer leaves a refused process alone.
+const REFUSAL_KEPT: Duration = Duration::from_secs(300);
+
+/// Less shared memory makes no difference to a sum.
+const SHARED_BYTES_MIN: u64 = 4 << 20;
+
+const BATCH_MAX: usize = 64;
+
+/// The inspections of one user take at most 1 % of a core.
+const ROUTINE_DIVISOR: u32 = 100;
+
+/// Or 5 % while the balancer waits for them.
+const URGENT_DIVISOR: u32 = 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sharing_is_transitive_and_the_oldest_process_leads() {
+        let with = |pid, ids: &[u64]| (pid, ids.iter().map(|id| (1000, *id)).collect());
+        let processes = [with(9, &[1]), with(3, &[2]), with(4, &[7]), with(5, &[2, 1]), (6, vec![(1001, 1)])];
+        assert_eq!(connected(&processes), [[9, 3, 5]]);
+    }
+}

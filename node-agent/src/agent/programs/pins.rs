@@ -1,0 +1,74 @@
+//! Which families stay where they are: `homing pin` holds a whole run, and a move by hand holds one family.
+
+use machine::mark::Mark;
+use transport::ProcessId;
+
+use super::Programs;
+
+impl Programs {
+    /// Returns whether a family must not migrate by load.
+    pub(in crate::agent) fn is_pinned(&self, first: &ProcessId) -> bool {
+        self.cared_of(first).into_iter().any(|pid| self.is_process_pinned(pid))
+    }
+
+    /// Returns whether a managed process is pinned itself, through its run, or through an ancestor that was pinned before it
+    /// was started.
+    pub(in crate::agent) fn is_process_pinned(&self, pid: u32) -> bool {
+        let Some(own) = self.care.get(pid) else { return false };
+        own.pinned
+            || own.run.is_some_and(|run| self.runs.is_pinned(run))
+            || self.pinning_ancestors(pid).next().is_some()
+    }
+
+    /// Returns whether the family itself carries a pin.
+    pub(in crate::agent) fn has_own_pin(&self, first: &ProcessId) -> bool {
+        self.cared_of(first).iter().any(|pid| self.care.get(*pid).is_some_and(|cared| cared.pinned))
+    }
+
+    /// Sets or clears the pin of one family.
+    pub(in crate::agent) fn pin(&mut self, first: &ProcessId, stays: bool) {
+        self.cared_of(first).into_iter().for_each(|pid| self.care.pin(pid, stays));
+    }
+
+    /// Pins the run of a family, or the family if it is in none. Unpinning clears whatever holds this family.
+    pub(in crate::agent) fn pin_run(&mut self, first: &ProcessId, stays: bool) {
+        let run = self.run_of_family(first);
+        if let Some(run) = run {
+            self.runs.pin(run, stays);
+        }
+        if !stays {
+            let ancestors: Vec<u32> = self.pinning_ancestors(first.pid).collect();
+            ancestors.into_iter().for_each(|pid| self.care.pin(pid, false));
+        }
+        if !stays || run.is_none() {
+            self.pin(first, stays);
+        }
+    }
+
+    /// Returns whether the processes of a family may part, so that each migrates by its own load.
+    pub(in crate::agent) fn may_split(&self, first: &ProcessId) -> bool {
+        let Some(mark) = self.run_of_family(first) else { return false };
+        // A confined process never comes home, and splitting goes through home.
+        self.runs.get(mark).is_some_and(|run| !run.is_alone)
+            && self.runs.bounds(mark).is_none()
+            && !self.is_pinned(first)
+    }
+
+    fn run_of_family(&self, first: &ProcessId) -> Option<Mark> {
+        self.cared_of(first).into_iter().find_map(|pid| self.run_of(pid))
+    }
+
+    fn pinning_ancestors(&self, pid: u32) -> impl Iterator<Item = u32> {
+        let parent = |child: &u32| Some(self.care.seen(*child)?.process.parent);
+        let line = std::iter::successors(Some(pid), parent).take(ANCESTORS_MAX);
+        line.filter_map(move |child| {
+            let ancestor = parent(&child)?;
+            let (above, below) = (self.care.get(ancestor)?, self.care.get(child)?);
+            let is_bound = above.pinned && above.run.is_some() && above.run == below.run;
+            (is_bound && below.start_ticks > above.pinned_ticks).then_some(ancestor)
+        })
+    }
+}
+
+/// Readings are of different ages, so a reused PID could make the chain a cycle.
+const ANCESTORS_MAX: usize = 64;

@@ -1,0 +1,200 @@
+//! Runs: a process started by `homing run` or for a job, together with all its descendants.
+
+use std::collections::{BTreeMap, HashSet};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use cluster::queue::TaskId;
+use ipc_home::confinement::Bounds;
+use machine::config::{self, ConfigError};
+use machine::mark::Mark;
+use serde::{Deserialize, Serialize};
+
+/// The runs of this node. They are kept in the run directory for the next agent.
+#[derive(Debug)]
+pub(in crate::agent) struct Runs {
+    file: PathBuf,
+    runs: BTreeMap<Mark, Run>,
+    is_unsaved: bool,
+}
+
+/// What applies to all processes of a run.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(in crate::agent) struct Run {
+    pub(in crate::agent) uid: u32,
+    /// Children that were started before this time do not belong to it.
+    pub(in crate::agent) since_ticks: u64,
+    /// Only the first process is managed.
+    pub(in crate::agent) is_alone: bool,
+    pub(in crate::agent) is_pinned: bool,
+    /// The run in which this one was started.
+    pub(in crate::agent) outer: Option<Mark>,
+    pub(in crate::agent) attempt: Option<Attempt>,
+    /// Name of the profile and directory, if it is confined.
+    confinement: Option<(String, Vec<u8>)>,
+    /// CPU time that its processes have used at guests.
+    #[serde(skip)]
+    pub(in crate::agent) away_cpu_ms: u64,
+    #[serde(skip)]
+    empty_since: Option<Instant>,
+}
+
+/// The attempt of a job's task that a run executes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::agent) struct Attempt {
+    pub(in crate::agent) task: TaskId,
+    pub(in crate::agent) number: u32,
+    /// The task as users name it.
+    pub(in crate::agent) label: String,
+    /// PID and start time of the job's parent, which adopts orphans.
+    pub(in crate::agent) subreaper: Option<(u32, u64)>,
+    /// The program has ended, and the run consists of its leftovers.
+    pub(in crate::agent) is_over: bool,
+}
+
+impl Run {
+    pub(in crate::agent) fn new(uid: u32, since_ticks: u64) -> Run {
+        Run { uid, since_ticks, ..Run::default() }
+    }
+
+    pub(in crate::agent) fn confine(&mut self, bounds: &Bounds) {
+        self.confinement =
+            Some((bounds.profile.name().into(), bounds.directory.as_os_str().as_bytes().into()));
+    }
+}
+
+impl Runs {
+    /// Reads the runs that an earlier agent left.
+    ///
+    /// # Errors
+    /// If the file exists but is unusable.
+    pub(in crate::agent) fn load(file: PathBuf) -> Result<Runs, ConfigError> {
+        let runs: Vec<(Mark, Run)> = config::read_json(&file)?.unwrap_or_default();
+        Ok(Runs { file, runs: runs.into_iter().collect(), is_unsaved: false })
+    }
+
+    pub(in crate::agent) fn is_empty(&self) -> bool {
+        self.runs.is_empty()
+    }
+
+    pub(in crate::agent) fn get(&self, mark: Mark) -> Option<&Run> {
+        self.runs.get(&mark)
+    }
+
+    pub(in crate::agent) fn iter(&self) -> impl Iterator<Item = (Mark, &Run)> {
+        self.runs.iter().map(|(mark, run)| (*mark, run))
+    }
+
+    /// Returns a run for a change that is saved, after adding `new` if there is none.
+    pub(in crate::agent) fn get_or_insert(&mut self, mark: Mark, new: Run) -> &mut Run {
+        self.is_unsaved = true;
+        self.runs.entry(mark).or_insert(new)
+    }
+
+    /// Changes a run and saves the change at once.
+    pub(in crate::agent) fn update(&mut self, mark: Mark, change: impl FnOnce(&mut Run)) {
+        if let Some(run) = self.runs.get_mut(&mark) {
+            change(run);
+            self.save();
+        }
+    }
+
+    /// Iterates over a run and the runs of the same user that enclose it, innermost first.
+    pub(in crate::agent) fn enclosing(&self, mark: Mark) -> impl Iterator<Item = (Mark, &Run)> {
+        let first = self.get(mark).map(|run| (mark, run));
+        let outer = |(_, inner): &(Mark, &Run)| {
+            let run = self.get(inner.outer?).filter(|outer| outer.uid == inner.uid)?;
+            Some((inner.outer?, run))
+        };
+        std::iter::successors(first, outer).take(NESTING_MAX)
+    }
+
+    /// Returns the job's run that contains this one, and its attempt.
+    pub(in crate::agent) fn attempt(&self, mark: Mark) -> Option<(Mark, &Attempt)> {
+        self.enclosing(mark).find_map(|(mark, run)| Some((mark, run.attempt.as_ref()?)))
+    }
+
+    pub(in crate::agent) fn is_pinned(&self, mark: Mark) -> bool {
+        self.enclosing(mark).any(|(_, run)| run.is_pinned)
+    }
+
+    /// Pins a run, or releases it and the runs that enclose it.
+    pub(in crate::agent) fn pin(&mut self, mark: Mark, is_pinned: bool) {
+        let marks = self.enclosing(mark).take(if is_pinned { 1 } else { NESTING_MAX }).map(|(mark, _)| mark);
+        for mark in marks.collect::<Vec<_>>() {
+            self.update(mark, |run| run.is_pinned = is_pinned);
+        }
+    }
+
+    pub(in crate::agent) fn bounds(&self, mark: Mark) -> Option<Bounds> {
+        let (profile, directory) = self.enclosing(mark).find_map(|(_, run)| run.confinement.as_ref())?;
+        Some(Bounds { profile: profile.parse().ok()?, directory: OsStr::from_bytes(directory).into() })
+    }
+
+    /// Adds CPU time that was used at a guest to the job that a run belongs to.
+    pub(in crate::agent) fn add_away_cpu(&mut self, mark: Mark, cpu_ms: u64) {
+        let job = self.attempt(mark).map(|(job, _)| job);
+        if let Some(run) = job.and_then(|job| self.runs.get_mut(&job)) {
+            run.away_cpu_ms = run.away_cpu_ms.saturating_add(cpu_ms);
+        }
+    }
+
+    /// Forgets the runs that have had no process for a while, and saves pending changes.
+    pub(in crate::agent) fn retain(&mut self, inhabited: impl Iterator<Item = Mark>, now: Instant) {
+        let alive: HashSet<Mark> =
+            inhabited.flat_map(|mark| self.enclosing(mark)).map(|(mark, _)| mark).collect();
+        let before = self.runs.len();
+        self.runs.retain(|mark, run| {
+            run.empty_since = (!alive.contains(mark)).then(|| run.empty_since.unwrap_or(now));
+            run.empty_since.is_none_or(|since| now.duration_since(since) < EMPTY_MAX)
+        });
+        if self.is_unsaved || self.runs.len() != before {
+            self.save();
+        }
+    }
+
+    pub(in crate::agent) fn save(&mut self) {
+        self.is_unsaved = false;
+        if let Err(error) = config::write_json(&self.file, &self.runs.iter().collect::<Vec<_>>()) {
+            tracing::warn!("a restarted agent will not know the runs: {error}");
+        }
+    }
+}
+
+/// A scan can miss a daemon that forks just then, so an empty run is kept for a few more scans.
+const EMPTY_MAX: Duration = Duration::from_secs(3);
+
+/// Users choose the outer run through their mark, so the chain could be a cycle.
+const NESTING_MAX: usize = 16;
+
+#[cfg(test)]
+mod tests {
+    use ipc_home::confinement::Profile;
+
+    use super::*;
+
+    #[test]
+    fn an_inner_run_has_the_pin_and_the_bounds_of_its_users_outer_run() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut runs = Runs::load(dir.path().join("runs.json")).unwrap();
+        let [outer, inner, foreign] = [1, 2, 3].map(|pid| Mark::new(pid, 7));
+        let bounds = Bounds { profile: Profile::Files, directory: OsStr::from_bytes(b"/tmp/\xff").into() };
+        runs.get_or_insert(outer, Run::new(1000, 0)).confine(&bounds);
+        runs.get_or_insert(inner, Run::new(1000, 0)).outer = Some(outer);
+        runs.get_or_insert(foreign, Run::new(1001, 0)).outer = Some(outer);
+        runs.pin(outer, true);
+        let mut runs = Runs::load(dir.path().join("runs.json")).unwrap();
+        assert_eq!((runs.is_pinned(inner), runs.bounds(inner)), (true, Some(bounds)));
+        assert_eq!((runs.is_pinned(foreign), runs.bounds(foreign)), (false, None));
+        runs.pin(foreign, false);
+        assert!(runs.is_pinned(outer));
+        let now = Instant::now();
+        runs.retain([inner].into_iter(), now);
+        assert!(runs.get(foreign).is_some());
+        runs.retain([inner].into_iter(), now + EMPTY_MAX);
+        assert_eq!(runs.iter().map(|(mark, _)| mark).collect::<Vec<_>>(), [outer, inner]);
+    }
+}

@@ -1,0 +1,37 @@
+//! Keeps each home warden informed of whether its family may split.
+
+use transport::ProcessId;
+use wardens::control::ToWarden;
+
+use crate::agent::Agent;
+use crate::agent::nursery::{self, WardenError};
+
+impl Agent {
+    /// Updates the wardens of all families that are away.
+    pub(in crate::agent) fn update_splitting(&mut self) {
+        let families: Vec<ProcessId> =
+            self.programs.families.homes().map(|family| family.status.process).collect();
+        families.into_iter().for_each(|first| self.update_splitting_of(first));
+    }
+
+    pub(in crate::agent) fn update_splitting_of(&mut self, first: ProcessId) {
+        // Splitting goes through home, which must then be able to send the processes on.
+        let is_open = self.balance(|balancer, context| balancer.sends_by_load(context));
+        let splits = is_open && self.programs.may_split(&first);
+        let socket = self.programs.nursery.home_socket(first.pid, first.start_ticks);
+        if !self.programs.families.set_splits(&socket, splits) {
+            return;
+        }
+        tokio::spawn(async move {
+            for _ in 0..ATTEMPTS_MAX {
+                // The wardens of earlier releases hang up, and never split.
+                if !matches!(nursery::tell(&socket, &ToWarden::Split(splits)).await, Err(WardenError::Late)) {
+                    return;
+                }
+            }
+        });
+    }
+}
+
+/// Each attempt waits a second for a busy warden.
+const ATTEMPTS_MAX: u32 = 10;

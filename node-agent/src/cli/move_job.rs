@@ -1,0 +1,90 @@
+//! `homing move -j`: moves every process of a job's tasks.
+
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+
+use machine::exit::{ExitCode, Failure};
+use tokio::time::sleep;
+use tui::model::{ProcessState, View};
+
+use super::args::{Common, MoveArgs};
+use super::movement::migrate_one;
+use super::{connect, jobs, show, values};
+use crate::api::client::Client;
+use crate::api::{MoveRequest, Request, Target};
+
+/// Moves what it can, and returns the first failure.
+pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), Failure> {
+    let mut client = connect(common).await?;
+    let job = values::job(&args.what).unwrap_or_default();
+    let tasks = jobs::running_here(common, &mut client, &job).await?;
+    let (mut result, mut handled) = (Ok(()), HashSet::new());
+    // The programs go first, so that their next children are born at the target.
+    let mut pids: Vec<u32> = tasks.iter().map(|(_, pid)| *pid).collect();
+    for pass in 1..=PASSES {
+        for pid in pids {
+            handled.insert(pid);
+            // A descendant may have come along with a relative.
+            if is_at_target(&mut client, pid, args).await? && pass > 1 {
+                continue;
+            }
+            let moved = migrate_one(common, &mut client, pid, args).await;
+            if moved.is_err() && (pass == 1 || !has_ended(&mut client, pid).await) {
+                result = result.and(moved);
+            }
+        }
+        pids = descendants(&show::view(&mut client, false).await?, &tasks);
+        pids.retain(|pid| !handled.contains(pid));
+    }
+    result
+}
+
+/// Returns the processes of these tasks, those that compute first.
+fn descendants(view: &View, tasks: &[(String, u32)]) -> Vec<u32> {
+    let labels: HashSet<&String> = tasks.iter().map(|(label, _)| label).collect();
+    let own = view.lineage.iter().filter(|lineage| lineage.process.home == view.node);
+    let of_job = own.filter(|lineage| lineage.job.as_ref().is_some_and(|job| labels.contains(job)));
+    let pids: HashSet<u32> = of_job.map(|lineage| lineage.process.pid).collect();
+    let mut processes: Vec<_> = view
+        .processes
+        .iter()
+        .filter(|process| process.home == view.node && pids.contains(&process.pid))
+        .collect();
+    processes
+        .sort_by(|one, other| other.cpu_percent.unwrap_or(0.0).total_cmp(&one.cpu_percent.unwrap_or(0.0)));
+    processes.into_iter().map(|process| process.pid).collect()
+}
+
+/// Returns whether a process is at the target, after waiting for a migration that the balancer has begun.
+async fn is_at_target(client: &mut Client, pid: u32, args: &MoveArgs) -> Result<bool, Failure> {
+    let began = Instant::now();
+    loop {
+        let view = show::view(client, false).await?;
+        let target = if Target::parse(&args.to) == Target::Home { &view.node } else { &args.to };
+        let Some(process) =
+            view.processes.iter().find(|process| process.home == view.node && process.pid == pid)
+        else {
+            return Ok(false);
+        };
+        if process.state != ProcessState::Moving || args.dry_run || began.elapsed() > MOVING_MAX {
+            return Ok(process.at == *target);
+        }
+        if args.no_wait {
+            // It is on its way with a relative.
+            return Ok(true);
+        }
+        sleep(MOVING_POLL).await;
+    }
+}
+
+async fn has_ended(client: &mut Client, pid: u32) -> bool {
+    let probe = Request::Move(MoveRequest { pid, to: Target::Home, dry_run: true, wait: true });
+    client.ask(&probe, |_, _| {}).await.is_err_and(|failure| failure.code == ExitCode::NotFound)
+}
+
+/// The programs, their descendants, and the children that those started meanwhile.
+const PASSES: usize = 3;
+
+const MOVING_MAX: Duration = Duration::from_secs(60);
+
+const MOVING_POLL: Duration = Duration::from_millis(50);

@@ -1,0 +1,74 @@
+//! Orders the rows of `homing ps` as a tree.
+
+use std::collections::{HashMap, HashSet};
+
+use tui::model::{Lineage, Process, ProcessRef, View};
+
+/// A process with its place in the tree.
+pub(super) struct Row<'a> {
+    pub(super) process: &'a Process,
+    pub(super) lineage: Option<&'a Lineage>,
+    pub(super) depth: usize,
+}
+
+/// Returns every process once, each followed by its descendants. Siblings keep their order.
+pub(super) fn rows(view: &View) -> Vec<Row<'_>> {
+    let lineages: HashMap<&ProcessRef, &Lineage> =
+        view.lineage.iter().map(|one| (&one.process, one)).collect();
+    let listed: HashSet<ProcessRef> = view.processes.iter().map(Process::id).collect();
+    let mut children: HashMap<Option<ProcessRef>, Vec<&Process>> = HashMap::new();
+    for process in &view.processes {
+        let parent = lineages.get(&process.id()).and_then(|lineage| lineage.parent);
+        let parent = parent.map(|pid| ProcessRef { home: process.home.clone(), pid });
+        children.entry(parent.filter(|parent| listed.contains(parent))).or_default().push(process);
+    }
+    // The whole list follows the roots, for processes whose reported parents form a cycle.
+    let roots = children.remove(&None).unwrap_or_default().into_iter().chain(&view.processes);
+    let mut stack: Vec<(&Process, usize)> = roots.rev().map(|process| (process, 0)).collect();
+    let (mut rows, mut shown) = (Vec::new(), HashSet::new());
+    while let Some((process, depth)) = stack.pop() {
+        if shown.insert(process.id()) {
+            rows.push(Row { process, lineage: lineages.get(&process.id()).copied(), depth });
+            let below = children.remove(&Some(process.id())).unwrap_or_default();
+            stack.extend(below.into_iter().rev().map(|child| (child, depth + 1)));
+        }
+    }
+    rows
+}
+
+#[cfg(test)]
+mod tests {
+    use tui::model::ProcessState;
+
+    use super::*;
+
+    #[test]
+    fn children_follow_their_parents_and_a_cycle_hides_nobody() {
+        let parents =
+            [(2, Some(9)), (3, None), (5, Some(2)), (6, Some(7)), (7, Some(6)), (8, Some(99)), (9, None)];
+        let mut view = View::default();
+        for (pid, parent) in parents {
+            let process = Process {
+                pid,
+                command: String::new(),
+                user: String::new(),
+                home: "alpha".into(),
+                at: "alpha".into(),
+                state: ProcessState::Home,
+                cpu_percent: None,
+                threads: 1,
+                rss_bytes: None,
+                calls_per_s: 0.0,
+                call_bytes_per_s: 0.0,
+                effects: 0,
+                epoch: 0,
+                last_pause_us: None,
+                moves: 0,
+            };
+            view.lineage.push(Lineage { process: process.id(), parent, job: None, hold: None });
+            view.processes.push(process);
+        }
+        let shown: Vec<_> = rows(&view).iter().map(|row| (row.process.pid, row.depth)).collect();
+        assert_eq!(shown, [(3, 0), (8, 0), (9, 0), (2, 1), (5, 2), (6, 0), (7, 1)]);
+    }
+}
