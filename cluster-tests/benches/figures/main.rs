@@ -3,6 +3,9 @@
 //! `cargo bench -p cluster-tests` as root measures everything in less than a quarter of an hour, `-- --quick` a part of it in
 //! about a minute. `-- --json` prints the same as one JSON object. Other words name the sections to run:
 //! `computing`, `calls`, `freezes`, `families`, `bulk`, `programs`, `failures`, `jobs`, `ports`, `ways`, `versions`.
+//!
+//! The group `workers` needs Docker and a quarter of an hour, so it runs only when it is named. Its sections can be named
+//! alone: `workers-xargs`, `workers-spread`, `workers-make`, `workers-forks`.
 #![allow(clippy::cast_precision_loss, reason = "nothing here comes near 2^52")]
 
 mod bulk;
@@ -20,6 +23,7 @@ mod sample;
 mod table;
 mod versions;
 mod ways;
+mod workers;
 
 use std::env;
 use std::fs;
@@ -50,7 +54,7 @@ fn measure(args: &[String]) -> Result<()> {
     let has = |flag: &str| args.iter().any(|arg| arg == flag);
     let (is_quick, is_json) = (has("--quick"), has("--json"));
     let named: Vec<&String> = args.iter().filter(|arg| !arg.starts_with("--")).collect();
-    if let Some(unknown) = named.iter().find(|name| SECTIONS.iter().all(|(known, _)| known != *name)) {
+    if let Some(unknown) = named.iter().find(|word| !SECTIONS.iter().any(|(name, _)| selects(word, name))) {
         return Err(format!("no section is called {unknown}").into());
     }
     let began = Instant::now();
@@ -60,7 +64,8 @@ fn measure(args: &[String]) -> Result<()> {
         println!("{}\n\n{}", report.about.join("\n"), table::head());
     }
     for (name, section) in SECTIONS {
-        if named.is_empty() || named.contains(&&name.to_owned()) {
+        let is_default = named.is_empty() && !selects("workers", name);
+        if is_default || named.iter().any(|word| selects(word, name)) {
             let section = section(&bench)?;
             if !is_json {
                 print!("{}", section.text());
@@ -75,6 +80,11 @@ fn measure(args: &[String]) -> Result<()> {
         println!("\n{}", report.about.last().map_or("", String::as_str));
     }
     Ok(())
+}
+
+/// Whether a word on the command line names a section, or its group: the part of its name before the hyphen.
+fn selects(word: &str, section: &str) -> bool {
+    word == section || section.split_once('-').is_some_and(|(group, _)| group == word)
 }
 
 /// The machine, and how busy it is with other things.
@@ -97,7 +107,7 @@ fn load() -> String {
 
 type Measure = fn(&Bench) -> Result<Section>;
 
-const SECTIONS: [(&str, Measure); 11] = [
+const SECTIONS: [(&str, Measure); 15] = [
     ("computing", computing::section),
     ("calls", calls::section),
     ("freezes", freezes::section),
@@ -109,4 +119,8 @@ const SECTIONS: [(&str, Measure); 11] = [
     ("ports", ports::section),
     ("ways", ways::section),
     ("versions", versions::section),
+    ("workers-xargs", workers::xargs),
+    ("workers-spread", workers::spread),
+    ("workers-make", workers::make),
+    ("workers-forks", workers::forks),
 ];

@@ -1,0 +1,85 @@
+//! A cluster of containers that balances by load, and commands that are timed at its first node.
+
+use std::time::Duration;
+
+use cluster_tests::lab::{Ground, Lab, Limit, Program, Running, User, homing, tighten};
+use serde_json::Value;
+
+use crate::ground::{PATIENCE, Result};
+
+/// How a command is started.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Start {
+    Native,
+    /// With `homing run`.
+    Managed,
+}
+
+/// [`NODES`] equal containers with their agents.
+pub(super) struct Containers {
+    lab: Lab,
+}
+
+impl Containers {
+    /// Starts the cluster. The CPU quota of each node is in thousandths of a core.
+    pub(super) fn new(quota: Option<u32>) -> Result<Containers> {
+        let lab = Lab::new(Ground::Containers, NODES)?;
+        if let Some(thousandths) = quota {
+            lab.nodes().iter().try_for_each(|node| tighten(node.init_pid(), Limit::Cpu(thousandths)))?;
+        }
+        lab.start_balancing(&["--speed", "1"])?;
+        Ok(Containers { lab })
+    }
+
+    /// Writes a file in the directory where commands run.
+    pub(super) fn write(&self, name: &str, text: &str) -> Result<()> {
+        Ok(self.lab.node(1).write_file(&format!("{}/{name}", User::Worker.home()), text.as_bytes())?)
+    }
+
+    /// Starts a command, and returns it with its start time in milliseconds since 1970.
+    ///
+    /// Times are taken inside the container, because `docker exec` takes long and its time varies.
+    pub(super) fn start(&self, start: Start, command: &str) -> Result<(Running, f64)> {
+        let prefix = match start {
+            Start::Native => String::new(),
+            Start::Managed => format!("{} run --", homing()?.display()),
+        };
+        let script = format!("cd && echo $EPOCHREALTIME && {prefix} {command} >&2 && echo $EPOCHREALTIME");
+        let running = self.lab.node(1).exec(&Program::new("bash").args(&["-c", &script]))?;
+        running.wait_for_output(PATIENCE, |output| output.contains(&b'\n'))?;
+        let started_unix_ms = unix_ms(String::from_utf8(running.output())?.lines().next())?;
+        Ok((running, started_unix_ms))
+    }
+
+    /// Runs a command that must succeed, and returns the milliseconds that it took.
+    pub(super) fn time_ms(&self, start: Start, command: &str) -> Result<f64> {
+        let (running, started_unix_ms) = self.start(start, command)?;
+        let finished = running.finish(RUN_MAX)?;
+        if finished.code != 0 {
+            let errors = String::from_utf8_lossy(&finished.errors);
+            return Err(format!("{command} ended with {}: {errors}", finished.code).into());
+        }
+        Ok(unix_ms(finished.text().lines().nth(1))? - started_unix_ms)
+    }
+
+    /// The events that the first node knows. The command that asks for them runs outside the quota.
+    pub(super) fn events(&self) -> Result<Vec<Value>> {
+        let output = self.lab.node(1).homing(&["events", "--json"])?.output;
+        let events = serde_json::Deserializer::from_slice(&output).into_iter::<Value>();
+        Ok(events.collect::<serde_json::Result<Vec<Value>>>()?)
+    }
+
+    /// The first node's agent, as this process numbers it.
+    pub(super) fn agent_pid(&self) -> Result<u32> {
+        Ok(self.lab.node(1).agent_pid().ok_or("the first node has no agent")?)
+    }
+}
+
+fn unix_ms(line: Option<&str>) -> Result<f64> {
+    Ok(line.ok_or("the command printed no time")?.parse::<f64>()? * 1000.0)
+}
+
+pub(super) const NODES: u8 = 4;
+
+/// Long enough for the longest workload even if none of its workers migrates.
+const RUN_MAX: Duration = Duration::from_secs(900);
