@@ -11,6 +11,7 @@ use cluster_tests::lab;
 use support::{Ground, eventually};
 use tempfile::TempDir;
 
+mod demo;
 mod support;
 mod top;
 
@@ -23,8 +24,10 @@ fn main() -> ExitCode {
         .on_namespaces("agents_may_die", agents_may_die)
         .on_namespaces("an_agent_that_serves_already_is_left_alone", serving_agent_is_left_alone)
         .on_namespaces("without_root_it_says_so", without_root)
-        .on_namespaces("the_demo_goes_round", the_demo_goes_round)
-        .on_namespaces("the_dashboard_shows_the_demo", top::the_dashboard_shows_the_demo)
+        .on_namespaces("the_demo_ends_at_its_time_limit", demo::ends_at_its_time_limit)
+        .on_namespaces("q_ends_the_demo_with_its_output", top::q_ends_the_demo_with_its_output)
+        .on_namespaces("by_load::the_workers_of_the_demo_spread", demo::workers_spread)
+        .on_namespaces("by_load::the_dashboard_shows_the_demo", top::the_dashboard_shows_the_demo)
         .run()
 }
 
@@ -161,26 +164,6 @@ fn without_root() {
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(4), "{said}");
     assert!(said.contains("only root may") && said.contains("sudo homing dev"), "{said}");
-}
-
-/// Every number once, by pipe and by connection, over two rounds of three nodes.
-fn the_demo_goes_round() {
-    let ground = Ground::new();
-    let mut dev = ground.ready_dev(&["--nodes", "3", "--demo"]);
-    let interface = ground.interface();
-    for way in ["n1 -> n2", "n2 -> n3", "n3 -> n1", "n1 -> n2"] {
-        let times = dev.said().matches(way).count();
-        let went = eventually(|| {
-            let said = dev.said();
-            said.matches(way).count() > times || said.contains("cannot")
-        });
-        assert!(went && !dev.said().contains("cannot"), "{way}: {}", dev.said());
-    }
-    dev.interrupt();
-    assert_eq!(dev.finish(), 0, "{}", dev.said());
-    assert!(dev.said().contains("0 failed"), "{}", dev.said());
-    assert!(dev.said().contains("without a gap, on one TCP connection"), "{}", dev.said());
-    ground.assert_nothing_left(&interface);
 }
 
 /// The seconds that it says it took.

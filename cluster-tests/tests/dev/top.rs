@@ -9,9 +9,9 @@ use crate::support::{Ground, eventually};
 
 pub(crate) fn the_dashboard_shows_the_demo() {
     let ground = Ground::new();
-    let mut dev = ground.ready_dev(&["--nodes", "3", "--demo"]);
+    let mut dev = ground.ready_dev(&["--nodes", "3", "--demo", "--for", "10m"]);
     let interface = ground.interface();
-    dev.wait_for("n1 -> n2");
+    dev.wait_for(": moved n1 -> ");
     let screen = Screen::open(&ground);
     let [before, after] = ["before", "after"].map(|name| ground.directory().join(name));
     let top = format!("{} top", lab::homing().unwrap().display());
@@ -22,7 +22,7 @@ pub(crate) fn the_dashboard_shows_the_demo() {
     ));
     for (columns, rows) in [(80, 24), (160, 50), (80, 24), (100, 30), (160, 50)] {
         screen.resize(columns, rows);
-        // A frame of that size, with the nodes, the process that goes round, and what it sends home from a guest.
+        // A frame of that size, with the nodes, the workers, and the calls that they send home.
         screen.wait_for(&format!("a whole dashboard of {columns}x{rows}"), |lines| {
             let has = |words: &str| lines.iter().any(|line| line.contains(words));
             let is_whole = lines.first().is_some_and(|line| line.starts_with(" dev at n1  nodes 3/3"))
@@ -32,7 +32,7 @@ pub(crate) fn the_dashboard_shows_the_demo() {
                     .count()
                     > 2;
             let nodes = ["n1", "n2", "n3"].iter().all(|name| has(&format!("{name}   ok")));
-            is_whole && nodes && has("perl") && has("counter.pl") && shows_flow(lines)
+            is_whole && nodes && has("perl primes") && shows_flow(lines)
         });
     }
     // Whoever an event is about is named once.
@@ -50,6 +50,23 @@ pub(crate) fn the_dashboard_shows_the_demo() {
     drop(screen);
     dev.interrupt();
     assert_eq!(dev.finish(), 0, "{}", dev.said());
+    ground.assert_nothing_left(&interface);
+}
+
+/// The output must come after the dashboard has left the alternate screen, or it would vanish with it.
+pub(crate) fn q_ends_the_demo_with_its_output() {
+    let ground = Ground::new();
+    let screen = Screen::open(&ground);
+    screen.resize(160, 50);
+    let homing = lab::homing().unwrap();
+    screen.type_line(&format!("{} dev --nodes 3 --demo --for 10m; echo status $?", homing.display()));
+    screen.wait_for("the dashboard", |lines| lines.iter().any(|line| line.contains("nodes 3/3")));
+    let interface = ground.interface();
+    screen.press("q");
+    screen.wait_for("the end", |lines| lines.iter().any(|line| line == "status 0"));
+    let lines = screen.lines();
+    let has = |words: &str| lines.iter().any(|line| line.contains(words));
+    assert!(has(" ranges, the largest is ") && has("as a sieve confirms"), "{}", lines.join("\n"));
     ground.assert_nothing_left(&interface);
 }
 

@@ -48,21 +48,25 @@ pub(crate) fn a_machine_is_a_node(ground: Ground) {
     assert_eq!(traces.left_after(PATIENCE), [""; 0]);
 }
 
-/// As a new user types it on a Debian 12, but without a terminal.
+/// As a new user types it on a Debian 12, but without a terminal, and with the time that an emulated machine needs.
 fn the_first_command_works(node: &LabNode) {
     let homing = homing().unwrap().display().to_string();
-    let demo = ["-c", "exec \"$0\" dev --nodes 3 --demo 2>&1", &homing];
+    let demo = ["-c", "exec \"$0\" dev --nodes 3 --demo --for 10m 2>&1", &homing];
     let demo = node.exec(&Program::new("sh").args(&demo).user(User::Root)).unwrap();
-    let has_moved = |said: &[u8]| String::from_utf8_lossy(said).contains("without a gap");
-    if demo.wait_for_output(PATIENCE, has_moved).is_err() {
+    let has_moved = |said: &[u8]| String::from_utf8_lossy(said).contains(" perl: moved n1 -> ");
+    if demo.wait_for_output(3 * PATIENCE, has_moved).is_err() {
         panic!("the demo has said {}", String::from_utf8_lossy(&demo.output_so_far()));
     }
     node.run(&["kill", "-INT", &demo.pid().to_string()]).unwrap();
-    let has_stopped = |said: &[u8]| String::from_utf8_lossy(said).contains(" failed; ");
-    if demo.wait_for_output(PATIENCE, has_stopped).is_err() {
+    let has_stopped = |said: &[u8]| String::from_utf8_lossy(said).contains("as a sieve confirms");
+    if demo.wait_for_output(2 * PATIENCE, has_stopped).is_err() {
         panic!("the demo goes on: {}", String::from_utf8_lossy(&demo.output_so_far()));
     }
     let finished = demo.finish(PATIENCE).unwrap();
     println!("{}", finished.text());
-    assert!(finished.code == 0 && finished.text().contains(" 0 failed"), "{}", finished.text());
+    assert!(
+        finished.code == 0 && finished.text().contains(" ranges, the largest is "),
+        "{}",
+        finished.text()
+    );
 }

@@ -16,7 +16,7 @@ use super::show::event_line;
 use super::{block_on, print, table, top};
 use crate::api::client::{Client, unexpected};
 use crate::api::{Request, Response};
-use crate::dev::demo::{self, Summary, Word};
+use crate::dev::demo::{self, Progress, Summary};
 use crate::dev::hold::{Hold, gone};
 use crate::dev::keeper::protocol::FromKeeper;
 use crate::dev::places::{Places, node_name};
@@ -59,14 +59,15 @@ impl Show {
         let stop = stop_on_signals()?;
         self.clear().await?;
         let asked = Instant::now();
-        let mut hold = Hold::start(&self.program, &self.places, self.args.nodes, self.args.balance)?;
+        let balance = self.args.balance || self.args.demo;
+        let mut hold = Hold::start(&self.program, &self.places, self.args.nodes, balance)?;
         let what = "cannot make nodes on this machine";
         match hold.hear().await {
             Some(FromKeeper::Ready) => print(&self.introduction(asked.elapsed()))?,
             Some(FromKeeper::Failed(failure)) => return Err(failure),
             _ => return Err(gone(what)),
         }
-        if let Some(limit) = self.args.limit {
+        if let Some(limit) = self.args.limit.or(self.args.demo.then_some(demo::DEFAULT_DURATION)) {
             let stop = stop.clone();
             tokio::spawn(async move {
                 sleep(limit).await;
@@ -84,7 +85,11 @@ impl Show {
         };
         said.iter().for_each(|sentence| self.say(sentence));
         let stopped = hold.stop(|sentence| self.say(sentence)).await;
-        worked.and(stopped)
+        // It comes last, when the dashboard has restored the screen.
+        if let Some(summary) = worked? {
+            self.print_summary(&summary);
+        }
+        stopped
     }
 
     /// Ends what a `homing dev` that was killed has left, and refuses to disturb a node that is none of `dev`.
@@ -102,17 +107,15 @@ impl Show {
         Ok(())
     }
 
-    /// Shows what was asked for, until the user or a signal ends it.
-    async fn work(&self, stop: &watch::Sender<bool>) -> Result<(), Failure> {
+    /// Shows what was asked for, until the user or a signal ends it. Returns the outcome of the demo, if there was one.
+    async fn work(&self, stop: &watch::Sender<bool>) -> Result<Option<Summary>, Failure> {
         let demo = async {
-            let result = match self.args.demo {
-                true => self.demo(stop).await,
-                false => Ok(()),
-            };
-            if self.args.demo {
-                stop.send_replace(true);
+            if !self.args.demo {
+                return Ok(None);
             }
-            result
+            let result = self.demo(stop).await;
+            stop.send_replace(true);
+            result.map(Some)
         };
         let rest = async {
             match (self.has_dashboard(), self.args.demo) {
@@ -122,7 +125,7 @@ impl Show {
             }
         };
         let (demo, rest) = tokio::join!(demo, rest);
-        demo.and(rest)
+        demo.and_then(|summary| rest.map(|()| summary))
     }
 
     fn has_dashboard(&self) -> bool {
@@ -144,18 +147,24 @@ impl Show {
         result
     }
 
-    async fn demo(&self, stop: &watch::Sender<bool>) -> Result<(), Failure> {
-        let tell = |word| {
+    async fn demo(&self, stop: &watch::Sender<bool>) -> Result<Summary, Failure> {
+        let report = |progress: Progress| {
             if !self.has_dashboard() {
-                self.say(&demo_line(&word));
+                self.say(&demo_line(&progress));
             }
         };
-        let summary = demo::run(&self.program, &self.places, self.args.nodes, stop.subscribe(), tell).await?;
-        let Summary { moves, failed_moves, count } = summary;
+        demo::run(&self.program, &self.places, self.args.nodes, stop.subscribe(), report).await
+    }
+
+    fn print_summary(&self, summary: &Summary) {
+        let Summary { output, primes, below, results, moves } = summary;
+        self.say("the workers have ended with this output:");
+        // As in `say`, a closed standard output is no failure of the demo.
+        let _ = print(&format!("{}\n", output.join("\n")));
         self.say(&format!(
-            "{moves} moves, {failed_moves} failed; counted to {count} without a gap, on one TCP connection"
+            "{primes} primes below {below}, as a sieve confirms; {results} results came by pipe and by TCP, across {}",
+            table::count(*moves, "migration", "s")
         ));
-        Ok(())
     }
 
     /// Prints what the agent of n1 notes.
@@ -230,18 +239,20 @@ pub(super) fn stop_on_signals() -> Result<watch::Sender<bool>, Failure> {
     Ok(stop)
 }
 
-fn demo_line(word: &Word) -> String {
-    match word {
-        Word::Started { pid } => format!("perl runs at n1 as {pid}, reads a pipe and has a TCP client"),
-        Word::Moved { from, report, count, longest } => format!(
-            "{from} -> {}  pause {}, sent {} in {}; counted to {count} without a gap, longest wait {}",
-            report.at,
-            table::duration(Duration::from_micros(report.pause_us)),
-            table::bytes(report.bytes_sent),
-            table::duration(Duration::from_micros(report.total_us)),
-            table::duration(*longest),
-        ),
-        Word::NotMoved(failure) => failure.to_string(),
+fn demo_line(progress: &Progress) -> String {
+    match progress {
+        Progress::Started { workers } => {
+            format!(
+                "a shell script starts {workers} workers at n1; each has a TCP connection and writes to a pipe"
+            )
+        }
+        Progress::Event(event) => table::harmless(&event.text),
+        Progress::Status { placement, results } => {
+            let nodes: Vec<String> =
+                placement.iter().map(|(node, count)| format!("{count} at {node}")).collect();
+            let nodes = if nodes.is_empty() { "starting".to_owned() } else { nodes.join(", ") };
+            format!("workers: {nodes}; {results} results checked")
+        }
     }
 }
 

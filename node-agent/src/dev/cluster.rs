@@ -91,7 +91,7 @@ impl Cluster {
         Ok(Cluster { first, others, _uplink: uplink, _switch: switch, files, _lock: lock })
     }
 
-    /// Waits until the first agent sees every node.
+    /// Waits until the first agent is connected to every other one, and both ends of each connection say so.
     ///
     /// # Errors
     /// [`ClusterError::AgentEnded`] or [`ClusterError::Late`].
@@ -101,7 +101,7 @@ impl Cluster {
             if self.first.ended().is_some() {
                 return Err(ClusterError::AgentEnded { said: self.first.last_words() });
             }
-            let up = nodes_up(self.files.0.socket()).await;
+            let up = self.connected_nodes().await;
             if up > self.others.len() {
                 return Ok(());
             }
@@ -110,6 +110,19 @@ impl Cluster {
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Counts the first node and those that are connected to it. Two agents that dial each other at the same time keep only
+    /// one of the connections, so the view of one end is not enough.
+    async fn connected_nodes(&self) -> usize {
+        let (places, first) = (&self.files.0, node_name(1));
+        let mut connected = vec![first.clone()];
+        for (name, _) in &self.others {
+            if nodes_up(&places.node(name).agent_socket()).await.contains(&first) {
+                connected.push(name.clone());
+            }
+        }
+        nodes_up(places.socket()).await.iter().filter(|name| connected.contains(name)).count()
     }
 
     /// Which agents have ended since the last call, one sentence each.
@@ -245,13 +258,13 @@ fn write_states(places: &Places, uplink: &Uplink, numbers: &[u8]) -> Result<(), 
     Ok(())
 }
 
-/// How many nodes the agent sees; 0 if it does not answer yet.
-async fn nodes_up(socket: &Path) -> usize {
-    let Ok(mut client) = Client::connect(socket).await else { return 0 };
-    match client.ask(&Request::View { all: false }, |_, _| {}).await {
-        Ok(Response::View(view)) => view.nodes.iter().filter(|node| node.state == NodeState::Ok).count(),
-        _ => 0,
-    }
+/// The names of the nodes that an agent is connected to, and its own; empty if it does not answer yet.
+async fn nodes_up(socket: &Path) -> Vec<String> {
+    let Ok(mut client) = Client::connect(socket).await else { return Vec::new() };
+    let Ok(Response::View(view)) = client.ask(&Request::View { all: false }, |_, _| {}).await else {
+        return Vec::new();
+    };
+    view.nodes.iter().filter(|node| node.state == NodeState::Ok).map(|node| node.name.clone()).collect()
 }
 
 fn make_dir(path: &Path, mode: u32) -> Result<(), ClusterError> {

@@ -7,7 +7,7 @@
 //! `homing dev` adds agents and makes a `cluster` of such nodes and of this machine. It does outlive the command in
 //! the terminal, for the sake of the processes that are away: the `keeper` holds it, the command has a `hold` on that,
 //! `places` are where either finds what the other left, `remains` is what a killed keeper leaves, and `demo` is a
-//! program that goes round.
+//! script whose workers spread by load.
 
 mod agents;
 pub mod cluster;

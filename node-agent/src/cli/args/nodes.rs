@@ -65,16 +65,16 @@ pub struct DevArgs {
     /// How many: n1 is this machine itself, the others are namespaces
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=32))]
     pub nodes: u8,
-    /// Let a program go round the nodes while it works
+    /// Run a shell script whose workers spread over the nodes by load, and check their output; implies --balance
     #[arg(long)]
     pub demo: bool,
     /// Let programs move by load: each node has its part of this machine's processors
-    #[arg(long, conflicts_with = "demo")]
+    #[arg(long)]
     pub balance: bool,
     /// Show the dashboard; --demo does on a terminal
     #[arg(long)]
     pub tui: bool,
-    /// End by itself after this time, such as 30s or 2m
+    /// End by itself after this time, such as 30s or 2m [default: 20s with --demo, otherwise never]
     #[arg(long = "for", value_name = "TIME", value_parser = values::duration)]
     pub limit: Option<Duration>,
 }

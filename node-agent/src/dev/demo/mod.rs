@@ -1,163 +1,131 @@
-//! `homing dev --demo`: an ordinary program goes round the nodes while it works, again and again.
+//! `homing dev --demo`: a shell script starts workers, and they spread over the nodes by load.
 //!
-//! Two things happen at once: the program is asked to count and everything it says is checked, ten times a second;
-//! and every two seconds it is moved to the next node. They share nothing but a few figures.
+//! The demo moves nothing itself. `script` starts the workers and serves their pipe and TCP connections, `ledger` knows
+//! what they must write, and this module reports where they run.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
-use wardens::control::MoveReport;
+use tokio::time::{Instant, sleep};
+use tui::model::LoggedEvent;
 
-use super::places::{Places, node_name};
-use crate::api::client::{Client, unexpected};
-use crate::api::{MoveRequest, Request, Response, Target};
-use program::{Program, ProgramError};
+use super::places::Places;
+use crate::api::client::Client;
+use crate::api::{Request, Response};
+use ledger::Ledger;
+use script::{Script, ScriptError};
 
-mod program;
+mod ledger;
+mod script;
 
-/// What the demo tells while it runs.
+/// What the demo reports while it runs.
 #[derive(Clone, Debug)]
-pub enum Word {
-    /// The program runs and has its client.
+pub enum Progress {
+    /// The script has started.
     Started {
-        /// Its pid, from now to its end.
-        pid: u32,
+        /// How many workers it starts.
+        workers: usize,
     },
-    /// It was moved.
-    Moved {
-        /// Where it was.
-        from: String,
-        /// In figures.
-        report: MoveReport,
-        /// How far it has counted; every number up to here has come once, by pipe and by connection.
-        count: u64,
-        /// The longest time that a count has taken since the last move.
-        longest: Duration,
+    /// The agent has logged an event about a process, such as a migration.
+    Event(LoggedEvent),
+    /// A periodic report.
+    Status {
+        /// The number of workers at each node, by the node's name.
+        placement: BTreeMap<String, usize>,
+        /// The results that were checked so far.
+        results: u64,
     },
-    /// It stays where it is.
-    NotMoved(Failure),
 }
 
-/// What the demo has done.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The outcome of a demo in which all output was correct.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// Completed moves.
+    /// The last line that each worker wrote, with its totals.
+    pub output: Vec<String>,
+    /// The primes that the workers found.
+    pub primes: usize,
+    /// They tested every number below this one.
+    pub below: u64,
+    /// The results, each of which came through the pipe and through a TCP connection.
+    pub results: u64,
+    /// Completed migrations.
     pub moves: u32,
-    /// Moves that were not done.
-    pub failed_moves: u32,
-    /// How far the program has counted.
-    pub count: u64,
 }
 
-/// Runs the demo until `stop` becomes true; then the program goes home and ends.
+/// Runs the demo until `stop` becomes true and each worker has finished its current range.
 ///
 /// # Errors
-/// When the program cannot be started, or says anything wrong, or nothing.
+/// When the script cannot be started, or a worker fails or writes anything wrong.
 pub async fn run(
     homing: &Path,
     places: &Places,
     nodes: u8,
     stop: watch::Receiver<bool>,
-    mut say: impl FnMut(Word),
+    mut report: impl FnMut(Progress),
 ) -> Result<Summary, Failure> {
-    let failed = |error: ProgramError| {
-        Failure::from_error(ExitCode::Failed, "the demo's program was disturbed", &error)
+    let failed = |error: ScriptError| {
+        Failure::from_error(ExitCode::Failed, "the demo failed", &error)
             .next("see it line by line: homing dev --demo | cat")
     };
-    let mut program = Program::start(homing, places).await.map_err(failed)?;
-    let pid = program.pid();
-    say(Word::Started { pid });
-    let (figures, travelling) = (Figures::default(), Cell::new(true));
-    let count = async {
-        let mut ticks = interval(COUNT_EVERY);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while travelling.get() {
-            ticks.tick().await;
-            let (count, took) = program.count().await?;
-            figures.longest.set(figures.longest.get().max(took));
-            figures.count.send_replace(count);
-        }
-        program.finish().await
-    };
-    let travel = async {
-        let summary = travel(places, pid, nodes, stop, &figures, &mut say).await;
-        travelling.set(false);
-        Ok(summary)
-    };
-    let ((), summary) = tokio::try_join!(count, travel).map_err(failed)?;
-    Ok(Summary { count: *figures.count.borrow(), ..summary })
-}
-
-#[derive(Default)]
-struct Figures {
-    count: watch::Sender<u64>,
-    longest: Cell<Duration>,
-}
-
-impl Figures {
-    /// Waits for the count that was under way during a move, which shows that the program goes on; returns the longest
-    /// time that a count has taken since the last move.
-    async fn next_count(&self) -> Duration {
-        let mut counts = self.count.subscribe();
-        // The sender is this very struct. A count that does not come ends the demo at the other end.
-        let _ = counts.changed().await;
-        self.longest.take()
+    let workers = worker_count(nodes);
+    let script = Script::start(homing, places, workers).await.map_err(failed)?;
+    report(Progress::Started { workers });
+    let (ledger, moves) = (RefCell::new(Ledger::default()), Cell::new(0));
+    tokio::select! {
+        served = script.serve(&ledger, &stop) => served.map_err(failed)?,
+        () = observe(places.socket(), &ledger, &moves, &mut report) => {}
     }
+    Ok(ledger.into_inner().into_summary(moves.get()))
 }
 
-/// Moves the program from node to node, and home at the end of each round.
-async fn travel(
-    places: &Places,
-    pid: u32,
-    nodes: u8,
-    mut stop: watch::Receiver<bool>,
-    figures: &Figures,
-    say: &mut impl FnMut(Word),
-) -> Summary {
-    let mut summary = Summary::default();
-    let mut next = Instant::now() + MOVE_EVERY;
-    let mut route = (2..=nodes).map(|number| Target::Node(node_name(number))).chain([Target::Home]).cycle();
+/// The nodes divide this machine's cores, so the workers overload `n1` only if there are more of them than its share.
+fn worker_count(nodes: u8) -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    cores.max(2 * usize::from(nodes))
+}
+
+/// Reports the agent's events and the placement of the workers. It never returns.
+async fn observe(
+    socket: &Path,
+    ledger: &RefCell<Ledger>,
+    moves: &Cell<u32>,
+    report: &mut impl FnMut(Progress),
+) {
+    let (mut after, mut last_status) = (0, Instant::now());
     loop {
-        let stopped = tokio::select! {
-            // After a slow move both are ready, and the user does not want one more.
-            biased;
-            // A sender that is gone wants nothing any more.
-            _ = stop.wait_for(|&stop| stop) => true,
-            () = sleep_until(next) => false,
-        };
-        next = Instant::now() + MOVE_EVERY;
-        let target = if stopped { None } else { route.next() };
-        match migrate(places.socket(), pid, target.unwrap_or(Target::Home)).await {
-            Ok(None) => {}
-            Ok(Some((from, report))) => {
-                summary.moves += 1;
-                let longest = figures.next_count().await;
-                say(Word::Moved { from, report, count: *figures.count.borrow(), longest });
-            }
-            Err(failure) => {
-                summary.failed_moves += 1;
-                say(Word::NotMoved(failure));
+        sleep(EVENTS_INTERVAL).await;
+        if let Some(Response::Events { events, next }) = ask(socket, Request::Events { after }).await {
+            after = next;
+            for event in events.into_iter().filter(|event| event.process.is_some()) {
+                moves.set(moves.get() + u32::from(event.text.contains(": moved ")));
+                report(Progress::Event(event));
             }
         }
-        if stopped {
-            return summary;
+        if last_status.elapsed() >= STATUS_INTERVAL
+            && let Some(Response::View(view)) = ask(socket, Request::View { all: false }).await
+        {
+            last_status = Instant::now();
+            let mut placement = BTreeMap::new();
+            for worker in view.processes.iter().filter(|process| ledger.borrow().has_worker(process.pid)) {
+                *placement.entry(worker.at.clone()).or_default() += 1;
+            }
+            let results = ledger.borrow().results();
+            report(Progress::Status { placement, results });
         }
     }
 }
 
-/// Moves a process; `None` if it is there already.
-async fn migrate(socket: &Path, pid: u32, to: Target) -> Result<Option<(String, MoveReport)>, Failure> {
-    let request = Request::Move(MoveRequest { pid, to, dry_run: false, wait: true });
-    match Client::connect(socket).await?.ask(&request, |_, _| {}).await? {
-        Response::Moved { from, report } => Ok(Some((from, report))),
-        Response::AlreadyThere { .. } => Ok(None),
-        other => Err(unexpected(&other)),
-    }
+/// Asks the agent of `n1`. The workers do not depend on it, so a missing answer does not end the demo.
+async fn ask(socket: &Path, request: Request) -> Option<Response> {
+    Client::connect(socket).await.ok()?.ask(&request, |_, _| {}).await.ok()
 }
 
-const COUNT_EVERY: Duration = Duration::from_millis(100);
-const MOVE_EVERY: Duration = Duration::from_secs(2);
+/// How long the demo runs without `--for`.
+pub const DEFAULT_DURATION: Duration = Duration::from_secs(20);
+
+const EVENTS_INTERVAL: Duration = Duration::from_millis(250);
+const STATUS_INTERVAL: Duration = Duration::from_secs(3);

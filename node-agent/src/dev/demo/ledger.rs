@@ -1,0 +1,148 @@
+//! The ranges that were given to the workers, and the output that each worker must therefore write.
+//!
+//! The expected output comes from a sieve, so it shares neither code nor method with the workers.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use super::Summary;
+
+/// The work of all workers, which are identified by their PIDs.
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    /// Every number below this one has been assigned.
+    next: u64,
+    workers: BTreeMap<u32, Worker>,
+    results: u64,
+    last_lines: Vec<String>,
+}
+
+#[derive(Debug, Default)]
+struct Worker {
+    ranges: u64,
+    primes: usize,
+    largest: u64,
+    is_retired: bool,
+    /// Lines that have yet to come through the pipe, in order.
+    unread: VecDeque<String>,
+}
+
+/// One range of numbers for a worker.
+#[derive(Debug)]
+pub(super) struct Task {
+    /// The line to send, with its newline.
+    pub(super) request: String,
+    /// The correct reply, without its newline.
+    pub(super) expected: String,
+}
+
+impl Ledger {
+    /// Assigns the next range to a worker.
+    pub(super) fn assign(&mut self, pid: u32) -> Task {
+        let (from, to) = (self.next, self.next + RANGE_LENGTH - 1);
+        self.next = to + 1;
+        let primes = sieve(from..self.next);
+        let expected = format!("worker {pid}: {} primes from {from} to {to}", primes.len());
+        let worker = self.workers.entry(pid).or_default();
+        worker.ranges += 1;
+        worker.primes += primes.len();
+        worker.largest = primes.last().copied().unwrap_or(worker.largest);
+        worker.unread.push_back(expected.clone());
+        Task { request: format!("{from} {to}\n"), expected }
+    }
+
+    /// Records that a worker gets no more ranges, so that its totals are due.
+    pub(super) fn retire(&mut self, pid: u32) {
+        let worker = self.workers.entry(pid).or_default();
+        let Worker { ranges, primes, largest, .. } = *worker;
+        worker.is_retired = true;
+        let totals = format!("worker {pid}: {primes} primes in {ranges} ranges, the largest is {largest}");
+        worker.unread.push_back(totals);
+    }
+
+    /// Checks a line from the pipe. Returns false unless it is the next line of some worker.
+    pub(super) fn accept(&mut self, line: &str) -> bool {
+        let is_next = |worker: &&mut Worker| worker.unread.front().is_some_and(|next| next == line);
+        let Some(worker) = self.workers.values_mut().find(is_next) else { return false };
+        worker.unread.pop_front();
+        if worker.is_retired && worker.unread.is_empty() {
+            self.last_lines.push(line.to_owned());
+        } else {
+            self.results += 1;
+        }
+        true
+    }
+
+    /// Whether a process is one of the workers.
+    pub(super) fn has_worker(&self, pid: u32) -> bool {
+        self.workers.contains_key(&pid)
+    }
+
+    /// The number of results that have come through the pipe.
+    pub(super) fn results(&self) -> u64 {
+        self.results
+    }
+
+    /// The number of workers whose output is complete.
+    pub(super) fn finished(&self) -> usize {
+        self.last_lines.len()
+    }
+
+    /// The outcome, once all workers have finished.
+    pub(super) fn into_summary(mut self, moves: u32) -> Summary {
+        self.last_lines.sort();
+        let primes = self.workers.values().map(|worker| worker.primes).sum();
+        Summary { output: self.last_lines, primes, below: self.next, results: self.results, moves }
+    }
+}
+
+/// The primes in a range, by the sieve of Eratosthenes.
+fn sieve(range: Range<u64>) -> Vec<u64> {
+    let mut is_prime: Vec<bool> = range.clone().map(|number| number >= 2).collect();
+    for factor in 2..=range.end.isqrt() {
+        let mut multiple = range.start.next_multiple_of(factor).max(factor * factor);
+        while multiple < range.end {
+            is_prime[usize::try_from(multiple - range.start).expect("an index of the vector")] = false;
+            multiple += factor;
+        }
+    }
+    range.zip(is_prime).filter_map(|(number, is_prime)| is_prime.then_some(number)).collect()
+}
+
+/// Tens of milliseconds of a worker's CPU time: its system calls are no reason to stay at home, and it stops promptly.
+const RANGE_LENGTH: u64 = 10_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_sieve_gives_the_known_values() {
+        assert_eq!(sieve(0..30), [2, 3, 5, 7, 11, 13, 17, 19, 23, 29]);
+        let ranges = (0..100).map(|index| index * 10_000..(index + 1) * 10_000);
+        let primes: Vec<u64> = ranges.flat_map(sieve).collect();
+        assert_eq!((primes.len(), primes.last()), (78_498, Some(&999_983)));
+    }
+
+    #[test]
+    fn only_the_next_line_of_a_worker_is_accepted() {
+        let mut ledger = Ledger::default();
+        let (first, second) = (ledger.assign(7).expected, ledger.assign(7).expected);
+        assert_eq!(first, "worker 7: 1229 primes from 0 to 9999");
+        assert!(!ledger.accept(&second), "a line is lost");
+        assert!(!ledger.accept(&first.replace("1229", "1228")), "a line is wrong");
+        assert!(ledger.accept(&first));
+        assert!(!ledger.accept(&first), "a line is repeated");
+        ledger.retire(7);
+        assert!(ledger.accept(&second));
+        assert_eq!(ledger.finished(), 0);
+
+        let totals = "worker 7: 2262 primes in 2 ranges, the largest is 19997";
+        assert!(ledger.accept(totals));
+        let output = vec![totals.to_owned()];
+        assert_eq!(
+            ledger.into_summary(1),
+            Summary { output, primes: 2262, below: 20_000, results: 2, moves: 1 }
+        );
+    }
+}

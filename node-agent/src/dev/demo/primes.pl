@@ -1,0 +1,27 @@
+# Reads ranges of numbers from a TCP server and counts their primes by trial division. Each result goes to the standard
+# output and to the server. When the server has no more ranges, it prints its totals.
+use strict;
+use warnings;
+use IO::Socket::INET;
+
+$| = 1;
+my $server = IO::Socket::INET->new("127.0.0.1:$ENV{PORT}") or die "cannot connect: $@\n";
+print $server "$$\n";
+
+my ($ranges, $total, $largest) = (0, 0, 0);
+while (defined(my $range = <$server>)) {
+    my ($from, $to) = split ' ', $range;
+    my $count = 0;
+    NUMBER: for my $number ($from .. $to) {
+        next if $number < 2;
+        $number % $_ or next NUMBER for 2 .. sqrt $number;
+        $count++;
+        $largest = $number;
+    }
+    $ranges++;
+    $total += $count;
+    my $result = "worker $$: $count primes from $from to $to\n";
+    print $result;
+    print $server $result;
+}
+print "worker $$: $total primes in $ranges ranges, the largest is $largest\n";

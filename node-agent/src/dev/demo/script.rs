@@ -1,0 +1,150 @@
+//! The demo's shell script, and the other ends of its workers' pipe and TCP connections.
+
+use std::cell::RefCell;
+use std::fs;
+use std::io;
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use rustix::process::{Pid, Signal, kill_process_group};
+use thiserror::Error;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpListener;
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::ledger::Ledger;
+use crate::dev::places::Places;
+
+/// The running script. Dropping it kills the script and its workers.
+#[derive(Debug)]
+pub(super) struct Script {
+    child: Child,
+    listener: TcpListener,
+    workers: usize,
+}
+
+impl Script {
+    /// Starts the script with `homing run`, as a user would.
+    ///
+    /// # Errors
+    /// [`ScriptError::Start`].
+    pub(super) async fn start(homing: &Path, places: &Places, workers: usize) -> Result<Script, ScriptError> {
+        let directory = places.root();
+        for (name, text) in [("workers.sh", SCRIPT), ("primes.pl", WORKER)] {
+            fs::write(directory.join(name), text).map_err(ScriptError::Start)?;
+        }
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(ScriptError::Start)?;
+        let port = listener.local_addr().map_err(ScriptError::Start)?.port();
+        let mut command = Command::new(homing);
+        command.arg("--socket").arg(places.socket()).args(["run", "--", "sh", "workers.sh"]);
+        command.current_dir(directory).env("WORKERS", workers.to_string()).env("PORT", port.to_string());
+        // In a process group of its own it does not get Ctrl-C, so the workers can finish and print their totals.
+        command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped());
+        Ok(Script { child: command.spawn().map_err(ScriptError::Start)?, listener, workers })
+    }
+
+    /// Hands out ranges until `stop` becomes true, checks all output, and waits for the script's end.
+    ///
+    /// # Errors
+    /// [`ScriptError`] if anything was lost, repeated or changed, or if a worker or the script failed.
+    pub(super) async fn serve(
+        mut self,
+        ledger: &RefCell<Ledger>,
+        stop: &watch::Receiver<bool>,
+    ) -> Result<(), ScriptError> {
+        let pipe = self.child.stdout.take().ok_or(ScriptError::Ended)?;
+        let connections = try_join_all((0..self.workers).map(|_| serve_worker(&self.listener, ledger, stop)));
+        tokio::try_join!(connections, check_pipe(pipe, ledger, self.workers))?;
+        match in_time(self.child.wait()).await? {
+            status if status.success() => Ok(()),
+            status => Err(ScriptError::Failed(status)),
+        }
+    }
+}
+
+impl Drop for Script {
+    fn drop(&mut self) {
+        // The child has an id until it is reaped, so the number cannot belong to another process group.
+        if let Some(group) = self.child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)) {
+            // The group may be empty already.
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
+}
+
+/// Why the demo failed.
+#[derive(Debug, Error)]
+pub(super) enum ScriptError {
+    #[error("cannot start the script")]
+    Start(#[source] io::Error),
+    #[error("a worker ended before its work was done")]
+    Ended,
+    #[error("the pipe or a connection of the workers is broken")]
+    Broken(#[source] io::Error),
+    #[error("a worker did not respond for {} s", RESPONSE_MAX.as_secs())]
+    Silent,
+    #[error("expected `{expected}` on a TCP connection, received `{received}`")]
+    WrongReply { expected: String, received: String },
+    #[error("unexpected line in the pipe: `{0}`")]
+    WrongOutput(String),
+    #[error("the script ended with {0}")]
+    Failed(ExitStatus),
+}
+
+/// Accepts one worker's connection, which is never opened again, and closes it when the demo stops.
+async fn serve_worker(
+    listener: &TcpListener,
+    ledger: &RefCell<Ledger>,
+    stop: &watch::Receiver<bool>,
+) -> Result<(), ScriptError> {
+    let (connection, _) = in_time(listener.accept()).await?;
+    let (replies, mut requests) = connection.into_split();
+    let mut replies = BufReader::new(replies).lines();
+    let received = in_time(replies.next_line()).await?.ok_or(ScriptError::Ended)?;
+    let Ok(pid) = received.parse::<u32>() else {
+        return Err(ScriptError::WrongReply { expected: "a PID".into(), received });
+    };
+    loop {
+        let task = ledger.borrow_mut().assign(pid);
+        in_time(requests.write_all(task.request.as_bytes())).await?;
+        let received = in_time(replies.next_line()).await?.ok_or(ScriptError::Ended)?;
+        if received != task.expected {
+            return Err(ScriptError::WrongReply { expected: task.expected, received });
+        }
+        if *stop.borrow() {
+            ledger.borrow_mut().retire(pid);
+            return Ok(());
+        }
+    }
+}
+
+/// Reads the workers' common standard output to its end.
+async fn check_pipe(pipe: ChildStdout, ledger: &RefCell<Ledger>, workers: usize) -> Result<(), ScriptError> {
+    let mut lines = BufReader::new(pipe).lines();
+    while let Some(line) = in_time(lines.next_line()).await? {
+        if !ledger.borrow_mut().accept(&line) {
+            return Err(ScriptError::WrongOutput(line));
+        }
+    }
+    if ledger.borrow().finished() == workers { Ok(()) } else { Err(ScriptError::Ended) }
+}
+
+async fn in_time<T>(operation: impl Future<Output = io::Result<T>>) -> Result<T, ScriptError> {
+    timeout(RESPONSE_MAX, operation).await.map_err(|_| ScriptError::Silent)?.map_err(ScriptError::Broken)
+}
+
+const SCRIPT: &str = r#"for _ in $(seq "$WORKERS"); do
+    perl primes.pl &
+done
+wait
+"#;
+
+const WORKER: &str = include_str!("primes.pl");
+
+/// Longer than one range and one migration take together, even on an emulated machine.
+const RESPONSE_MAX: Duration = Duration::from_secs(60);
