@@ -1,7 +1,9 @@
 //! Reading `/proc/PID`: maps, smaps flags, stat, status.
 
+mod relatives;
 mod signals;
 
+pub use relatives::{children, is_forked_worker};
 pub use signals::{Signals, signals};
 
 use std::collections::HashMap;
@@ -182,14 +184,6 @@ pub fn threads(pid: u32) -> io::Result<Vec<u32>> {
     }
     found.sort_unstable();
     Ok(found)
-}
-
-/// The children of all threads of a process; none if it is gone.
-#[must_use]
-pub fn children(pid: u32) -> Vec<u32> {
-    let of_thread = |tid| text(format!("/proc/{pid}/task/{tid}/children")).ok();
-    let lists: Vec<String> = threads(pid).into_iter().flatten().filter_map(of_thread).collect();
-    lists.iter().flat_map(|list| list.split_whitespace()).filter_map(|child| child.parse().ok()).collect()
 }
 
 /// `/proc/PID/comm`.

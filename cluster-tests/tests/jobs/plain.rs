@@ -7,7 +7,8 @@ use crate::deaths::has_socket;
 use crate::desk::Desk;
 
 /// Everything that a program has from whoever starts it.
-const MIRROR: &str = "id -u; id -g; id -G; pwd; umask; ulimit -a; env -u HOMING_JOB -u HOMING_ATTEMPT -u _ -u OLDPWD -u PWD | sort; cat; grep -E '^(Cap|Sig[BIC]|NoNewPrivs|Seccomp:|Threads)' /proc/self/status; readlink /proc/self/exe; echo error >&2; exit 7";
+/// The soft limit on file locks is the mark of the run.
+const MIRROR: &str = "id -u; id -g; id -G; pwd; umask; ulimit -a | grep -v ^locks; ulimit -Ha; env -u HOMING_JOB -u HOMING_CPUS -u HOMING_ATTEMPT -u _ -u OLDPWD -u PWD | sort; cat; grep -E '^(Cap|Sig[BIC]|NoNewPrivs|Seccomp:|Threads)' /proc/self/status; readlink /proc/self/exe; echo error >&2; exit 7";
 
 pub(crate) fn as_its_owner(ground: Ground) {
     let desk = Desk::new(ground, 1);

@@ -1,5 +1,7 @@
 //! CPU time and memory of a job, summed over its processes at all nodes, and the memory limit.
 
+use std::ops::Range;
+
 use cluster_tests::lab::Lab;
 
 use crate::observe::{is_alive, job, note, report, until, until_some};
@@ -11,6 +13,7 @@ pub(crate) fn across_nodes() {
     the_limit_holds_across_nodes(&lab);
     copies_of_shared_pages_do_not_count(&lab);
     processes_that_ended_away_count(&lab);
+    file_pages_and_forks_away_do_not_count(&lab);
 }
 
 /// Each of two workers uses a second of CPU time and 64 MiB, one at home and one at `n2`.
@@ -70,18 +73,7 @@ fn copies_of_shared_pages_do_not_count(lab: &Lab) {
         shell.migrate(shell.pid(child), "n2");
     }
     shell.write("go", "");
-    // The parent computes on one core, so every change of the CPU time is a new sample.
-    for _ in 0..SAMPLES {
-        let before = job(lab, &id)["cpu_time_ms"].as_u64();
-        until(lab, "the next sample", || {
-            let row = job(lab, &id);
-            assert_eq!(row["state"], "running", "{row}");
-            row["cpu_time_ms"].as_u64() > before
-        });
-    }
-    until(lab, "a sum that counts the pages once", || {
-        job(lab, &id)["memory_used_bytes"].as_u64().is_some_and(|used| (64 * MIB..120 * MIB).contains(&used))
-    });
+    stays_within(lab, &id, 64 * MIB..120 * MIB);
     shell.stop();
     assert_eq!(shell.wait(&id), 0, "{}", report(lab));
 }
@@ -103,6 +95,57 @@ fn processes_that_ended_away_count(lab: &Lab) {
     shell.stop();
     assert_eq!(shell.wait(&id), 0, "{}", report(lab));
 }
+
+/// At `n2` a process reads 96 MiB of a mapped file and forks two children that share 48 MiB with it. Then all come home.
+fn file_pages_and_forks_away_do_not_count(lab: &Lab) {
+    let shell = Shell::new(lab, "mapped-and-forked");
+    shell.write("parent", MAPS_AND_FORKS);
+    let id = shell.submit("--mem-limit 100M -- python3 parent");
+    let parent = shell.pid("parent");
+    shell.migrate(parent, "n2");
+    shell.write("go", "");
+    shell.pid("ready");
+    stays_within(lab, &id, 48 * MIB..100 * MIB);
+    shell.migrate(parent, "home");
+    stays_within(lab, &id, 48 * MIB..100 * MIB);
+    shell.stop();
+    assert_eq!(shell.wait(&id), 0, "{}", report(lab));
+}
+
+/// Checks that a job survives several samples and that its memory settles in a range. The job must compute, so that every
+/// change of its CPU time is a new sample.
+fn stays_within(lab: &Lab, id: &str, bytes: Range<u64>) {
+    for _ in 0..SAMPLES {
+        let before = job(lab, id)["cpu_time_ms"].as_u64();
+        until(lab, "the next sample", || {
+            let row = job(lab, id);
+            assert_eq!(row["state"], "running", "{row}");
+            row["cpu_time_ms"].as_u64() > before
+        });
+    }
+    until(lab, "a sum that counts the pages once", || {
+        job(lab, id)["memory_used_bytes"].as_u64().is_some_and(|used| bytes.contains(&used))
+    });
+}
+
+const MAPS_AND_FORKS: &str = r"
+import mmap, os, pathlib, time
+def announce(name): pathlib.Path(name + '.pid').write_text(f'{os.getpid()}\n')
+with open('data', 'wb') as file:
+    for _ in range(96): file.write(b'x' * (1 << 20))
+data = mmap.mmap(os.open('data', os.O_RDONLY), 0, mmap.MAP_PRIVATE, mmap.PROT_READ)
+announce('parent')
+while not os.path.exists('go'): time.sleep(0.1)
+assert data.find(b'y') == -1
+memory = b'x' * (48 << 20)
+for _ in range(2):
+    if os.fork() == 0:
+        while not os.path.exists('stop'): time.sleep(0.2)
+        os._exit(0)
+announce('ready')
+while not os.path.exists('stop'): sum(range(1_000_000))
+os.wait(), os.wait()
+";
 
 const MIB: u64 = 1 << 20;
 

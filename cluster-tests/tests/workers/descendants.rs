@@ -12,7 +12,8 @@ pub(crate) fn are_managed() {
     daemons_are_found(&lab);
     the_mark_of_another_user_is_ignored(&lab);
     alone_manages_one_process(&lab);
-    an_orphan_is_confined(&lab);
+    an_orphan_is_confined(&lab, "confined", "setsid");
+    an_orphan_is_confined(&lab, "confined-nested", "homing run --");
     ps_shows_tree_job_and_hold(&lab);
 }
 
@@ -67,10 +68,11 @@ fn alone_manages_one_process(lab: &Lab) {
     shell.finish(run);
 }
 
-fn an_orphan_is_confined(lab: &Lab) {
-    let shell = Shell::new(lab, "confined");
+/// The orphan is started with `launcher`, which may make it a run of its own.
+fn an_orphan_is_confined(lab: &Lab, name: &str, launcher: &str) {
+    let shell = Shell::new(lab, name);
     shell.write("orphan", OPENS_ON_SIGNAL);
-    let mut run = shell.start("homing run --confine compute -- sh -c 'setsid perl orphan &'");
+    let mut run = shell.start(&format!("homing run --confine compute -- sh -c '{launcher} perl orphan &'"));
     let orphan = shell.pid("orphan");
     until(lab, "the end of the parent", || run.has_ended().unwrap());
     wait_until_managed(lab, orphan);

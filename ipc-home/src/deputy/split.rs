@@ -29,10 +29,7 @@ impl Deputy {
         let is_vforked = |child: &u32| self.processes.get(child).is_some_and(|home| home.borrows_memory);
         let workers = || {
             let children = procfs::children(pid).into_iter().filter(|child| !is_vforked(child));
-            children
-                .filter(|child| procfs::stat_field(*child, FLAGS_FIELD).is_ok_and(is_worker))
-                .take(WORKERS_MAX)
-                .count()
+            children.filter(|child| procfs::is_forked_worker(*child)).take(WORKERS_MAX).count()
         };
         self.splits_at_forks
             && self.terms.waits_at_forks
@@ -64,20 +61,9 @@ fn starts_pool(flags: u64, workers: impl FnOnce() -> usize) -> bool {
     flags & u64::from(others.unsigned_abs()) == 0 && workers() >= WORKERS_MAX
 }
 
-/// Whether the kernel's flags of a child say that it lives and has not called `exec`. A deputy forks and execs when its body does,
-/// so this holds for children at home and away alike.
-fn is_worker(flags: u64) -> bool {
-    flags & (PF_FORKNOEXEC | PF_EXITING) == PF_FORKNOEXEC
-}
-
 /// Living children without `exec` that a process may have before its next fork brings the family home. Two allow for a pipeline
 /// or a helper process.
 const WORKERS_MAX: usize = 2;
-
-/// `flags` in proc(5)'s list for `stat`, and its bits from linux/sched.h.
-const FLAGS_FIELD: usize = 9;
-const PF_EXITING: u64 = 0x04;
-const PF_FORKNOEXEC: u64 = 0x40;
 
 #[cfg(test)]
 mod tests {
@@ -120,8 +106,7 @@ cat.communicate(); os.wait(); os.wait()";
             python.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         BufReader::new(parent.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
         let children = procfs::children(parent.id()).into_iter();
-        let workers: Vec<bool> =
-            children.map(|child| is_worker(procfs::stat_field(child, FLAGS_FIELD).unwrap())).collect();
+        let workers: Vec<bool> = children.map(procfs::is_forked_worker).collect();
         drop(parent.stdin.take());
         assert!(parent.wait().unwrap().success());
         assert_eq!(workers, [true, false, false]);

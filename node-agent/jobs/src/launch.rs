@@ -46,7 +46,7 @@ impl Launch {
         let env = &mut setting.env;
         env.push((JOB_VARIABLE.into(), job.id.to_string().into()));
         env.push((ATTEMPT_VARIABLE.into(), attempt.to_string().into()));
-        // `make -j0` fails and `xargs -P0` has no limit, so a task that reserves no core is told 1.
+        // `make -j0` fails and `xargs -P0` has no limit, so a task that reserves no core gets 1.
         env.push((CPUS_VARIABLE.into(), spec.cpus.max(1).to_string().into()));
         if spec.array.is_some() {
             env.push((INDEX_VARIABLE.into(), index.to_string().into()));

@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::time::Instant;
 
 use machine::proc::Process;
 use rustix::process::Signal;
@@ -14,16 +15,16 @@ use crate::parent::PROGRAM_VERB;
 use crate::record::Started;
 use crate::tree;
 
-/// Sends a signal to each process of an attempt that the user `by` may signal.
+/// Sends a signal to each process of an attempt that the user `by` may signal. `since` is the time of the request.
 ///
 /// # Errors
 /// If the user may signal none of them, or the kernel refuses.
-pub fn send(started: &Started, signal: Signal, by: u32) -> Result<(), String> {
+pub fn send(started: &Started, signal: Signal, by: u32, since: Instant) -> Result<(), String> {
     // kill(2) allows SIGCONT within a session, and the program's group is in its session.
     let is_allowed = |process: &Process| {
         by == 0 || signal == Signal::CONT && process.group == started.pid || may_signal(by, process)
     };
-    let mut found = tree::processes(started);
+    let mut found = tree::processes(started, since);
     let sent = if found.iter().all(is_allowed) {
         tree::signal_all(started, &found, signal)
     } else {
@@ -35,10 +36,14 @@ pub fn send(started: &Started, signal: Signal, by: u32) -> Result<(), String> {
     };
     sent.map_err(|error| error.to_string())?;
     // A process that was forked meanwhile must not escape these two. After any other signal it may be a handler's cleanup.
-    let rounds = if [Signal::KILL, Signal::STOP].contains(&signal) { ROUNDS_MAX } else { 0 };
+    let rounds = if [Signal::KILL, Signal::STOP].contains(&signal) && started.subreaper.is_some() {
+        ROUNDS_MAX
+    } else {
+        0
+    };
     let mut signalled: HashSet<_> = found.iter().map(|process| (process.pid, process.start_ticks)).collect();
     for _ in 0..rounds {
-        let mut new = tree::processes(started);
+        let mut new = tree::processes(started, Instant::now());
         new.retain(|process| is_allowed(process) && signalled.insert((process.pid, process.start_ticks)));
         if new.is_empty() {
             break;
@@ -101,9 +106,9 @@ mod tests {
         let group = i32::try_from(own.id()).unwrap();
         let (mut others, mut second) = (sleeper(0, group), sleeper(ANA, group));
         let started = Started::of(&proc::process(own.id()).unwrap());
-        assert_eq!(tree::pids(&started).len(), 3);
-        assert!(send(&started, Signal::TERM, 7).unwrap_err().contains("somebody else"));
-        send(&started, Signal::TERM, ANA).unwrap();
+        assert_eq!(tree::processes(&started, Instant::now()).len(), 3);
+        assert!(send(&started, Signal::TERM, 7, Instant::now()).unwrap_err().contains("somebody else"));
+        send(&started, Signal::TERM, ANA, Instant::now()).unwrap();
         for child in [&mut own, &mut second] {
             assert!(!child.wait().unwrap().success());
         }

@@ -141,6 +141,10 @@ impl Tending {
                     *leftovers = self.settle_leftovers(&look, agreed).await?;
                     let (task, attempt, node) = (self.task, self.attempt, self.node);
                     self.tell(Command::Ended { task, attempt, node, end, at_unix_ms: unix_ms() }).await?;
+                    // A cancellation can have been committed just before, when the task still counted as running.
+                    if let Some(started) = leftovers.take_if(|_| self.is_cancelled()) {
+                        stop(&self.record, &started).await;
+                    }
                     return Ok(None);
                 }
                 Step::Wait => {
@@ -166,6 +170,12 @@ impl Tending {
             return Ok(None);
         }
         Ok(Some(started))
+    }
+
+    fn is_cancelled(&self) -> bool {
+        let state = self.handle.state().borrow().clone();
+        let task = state.queue.job(self.task.job).and_then(|job| job.touched(self.task.index));
+        task.is_some_and(|task| task.cancel.is_some())
     }
 
     /// Prepares the record and asks the queue for the task; false if somebody else has it.

@@ -6,51 +6,45 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use machine::mark::Mark;
 use machine::proc::{self, Process};
 use migration::procfs;
 use migration::sys::{Errno, pidfd};
 use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::time::{Instant, sleep};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
 use crate::record::Started;
 
-/// Returns the PIDs of an attempt's processes, parents before their children. Empty only if none is left.
+/// Returns whether any process of an attempt exists, or has yet to be reaped by its parent.
 #[must_use]
-pub fn pids(started: &Started) -> Vec<u32> {
-    if proc::boot_id() != started.boot_id {
-        return Vec::new();
-    }
-    let subreaper = started.subreaper.filter(|(pid, start_ticks)| proc::lives(*pid, *start_ticks));
-    match subreaper.map(|(pid, _)| pid) {
-        // The file is missing without `CONFIG_PROC_CHILDREN`.
-        Some(pid) if Path::new(&format!("/proc/{pid}/task/{pid}/children")).exists() => {
-            with_descendants(procfs::children(pid), procfs::children)
-        }
-        subreaper => search(started, subreaper),
-    }
+pub fn exists(started: &Started) -> bool {
+    !pids(started, Instant::now()).is_empty()
 }
 
-/// Returns the living processes of an attempt.
+/// Returns the living processes of an attempt, parents first, as they were at `since` or later.
+///
+/// This reads a file for each thread of the tree, or every process of the node, so the agent calls it off its own thread.
 #[must_use]
-pub fn processes(started: &Started) -> Vec<Process> {
-    pids(started).into_iter().filter_map(proc::process).filter(is_alive).collect()
+pub fn processes(started: &Started, since: Instant) -> Vec<Process> {
+    pids(started, since).into_iter().filter_map(proc::process).filter(is_alive).collect()
 }
 
 /// Sends SIGTERM to the whole tree, SIGKILL after [`GRACE`], and returns when nothing is left.
 pub async fn end(started: &Started) {
-    signal(started, Signal::TERM);
+    signal(started, Signal::TERM).await;
     kill_after(started, GRACE).await;
 }
 
 /// Waits until nothing is left of the tree, and kills what is still there after `grace`.
 pub async fn kill_after(started: &Started, grace: Duration) {
     let (kill_at, mut pause) = (Instant::now() + grace, POLL_MIN);
-    while !pids(started).is_empty() {
+    while in_background(started, exists).await {
         if Instant::now() >= kill_at {
-            signal(started, Signal::KILL);
+            signal(started, Signal::KILL).await;
         }
         sleep(pause).await;
         pause = (pause * 2).min(POLL_MAX);
@@ -58,21 +52,29 @@ pub async fn kill_after(started: &Started, grace: Duration) {
 }
 
 /// Sends a signal once to each process of the tree, with the rights of root.
-pub fn signal(started: &Started, signal: Signal) {
-    if let Err(error) = signal_all(started, &processes(started), signal) {
-        tracing::warn!(%error, "cannot signal all descendants of process {}", started.pid);
-    }
+pub async fn signal(started: &Started, signal: Signal) {
+    let send = move |started: &Started| {
+        if let Err(error) = signal_all(started, &processes(started, Instant::now()), signal) {
+            tracing::warn!(%error, "cannot signal all descendants of process {}", started.pid);
+        }
+    };
+    in_background(started, send).await;
 }
 
-/// Signals `all`, which must be the whole tree. The program's own group gets one `killpg`, which misses no process that is
-/// being forked.
+/// Signals `all`, which must be the whole tree. Groups are signalled with `killpg`, which misses no process that is being forked.
 pub(crate) fn signal_all(started: &Started, all: &[Process], signal: Signal) -> Result<(), Errno> {
-    let group = i32::try_from(started.pid).ok().and_then(Pid::from_raw);
-    // The number can belong to an unrelated group once the program has been reaped.
-    let is_ours =
+    let runs =
         all.iter().any(|process| (process.pid, process.start_ticks) == (started.pid, started.start_ticks));
-    let has_group = is_ours && group.is_some_and(|group| kill_process_group(group, signal).is_ok());
-    let others = all.iter().filter(|process| !has_group || process.group != started.pid);
+    let subreaper = living_subreaper(started);
+    // Below the parent, every group but its own is in a session that the job has created. A process that was found by its
+    // mark can be in any group.
+    let is_own = |group: &u32| subreaper.map_or(runs && *group == started.pid, |parent| *group != parent);
+    let mut groups: HashSet<u32> = all.iter().map(|process| process.group).filter(is_own).collect();
+    groups.retain(|group| {
+        let group = i32::try_from(*group).ok().and_then(Pid::from_raw).filter(|group| !group.is_init());
+        group.is_some_and(|group| kill_process_group(group, signal).is_ok())
+    });
+    let others = all.iter().filter(|process| !groups.contains(&process.group));
     others.map(|process| signal_one(process, signal)).fold(Ok(()), Result::and)
 }
 
@@ -103,15 +105,50 @@ fn with_descendants(mut pids: Vec<u32>, children: impl Fn(u32) -> Vec<u32>) -> V
     pids
 }
 
+async fn in_background<T: Default + Send + 'static>(
+    started: &Started,
+    work: impl FnOnce(&Started) -> T + Send + 'static,
+) -> T {
+    let started = started.clone();
+    spawn_blocking(move || work(&started)).await.unwrap_or_default()
+}
+
+fn living_subreaper(started: &Started) -> Option<u32> {
+    started.subreaper.filter(|(pid, start_ticks)| proc::lives(*pid, *start_ticks)).map(|(pid, _)| pid)
+}
+
+fn pids(started: &Started, since: Instant) -> Vec<u32> {
+    if proc::boot_id() != started.boot_id {
+        return Vec::new();
+    }
+    match living_subreaper(started) {
+        // The file is missing without `CONFIG_PROC_CHILDREN`.
+        Some(pid) if Path::new(&format!("/proc/{pid}/task/{pid}/children")).exists() => {
+            with_descendants(procfs::children(pid), procfs::children)
+        }
+        subreaper => search(started, subreaper, &all_processes(since)),
+    }
+}
+
+/// Lists the node's living processes. The tasks of an array share one scan that was started after they asked.
+fn all_processes(since: Instant) -> Arc<[Process]> {
+    static LAST: Mutex<Option<(Instant, Arc<[Process]>)>> = Mutex::new(None);
+    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    last.take_if(|(at, _)| *at < since);
+    let scan = || (Instant::now(), proc::processes().into_iter().filter(is_alive).collect());
+    Arc::clone(&last.get_or_insert_with(scan).1)
+}
+
 /// Finds the tree among all processes of the node.
-fn search(started: &Started, subreaper: Option<u32>) -> Vec<u32> {
-    let all: Vec<Process> = proc::processes().into_iter().filter(is_alive).collect();
+fn search(started: &Started, subreaper: Option<u32>, all: &[Process]) -> Vec<u32> {
     let runs =
         all.iter().any(|process| (process.pid, process.start_ticks) == (started.pid, started.start_ticks));
     let belongs = |process: &&Process| {
         runs && (process.pid == started.pid || process.group == started.pid)
             || subreaper == Some(process.parent)
-            || started.owner == Some(process.uids[0]) && Mark::of(process.pid) == Some(started.mark())
+            || subreaper.is_none()
+                && started.owner == Some(process.uids[0])
+                && Mark::of(process.pid) == Some(started.mark())
     };
     let first: BTreeSet<(u64, u32)> =
         all.iter().filter(belongs).map(|process| (process.start_ticks, process.pid)).collect();

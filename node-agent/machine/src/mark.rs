@@ -4,7 +4,7 @@
 //! environment. A control group would take the program out of its login session, and most containers cannot create one.
 //! Any process can set any mark, so a mark counts only for processes of the run's user.
 
-use std::io;
+use std::{fmt, io};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,13 @@ impl Mark {
     }
 }
 
-/// Far above any limit that somebody would set on purpose.
+impl fmt::Display for Mark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Far above any limit that a user would set on purpose.
 const BASE: u64 = 1 << 62;
 
 /// `PID_MAX_LIMIT` is 2^22.

@@ -43,6 +43,8 @@ pub struct Process {
     pub start_ticks: u64,
     /// Resident memory in bytes.
     pub rss_bytes: u64,
+    /// The part of the resident memory that is anonymous, in bytes.
+    pub anon_bytes: u64,
     /// The part of the resident memory that is shared memory, in bytes.
     pub shmem_bytes: u64,
     /// The process that traces it; 0 if none does.
@@ -58,6 +60,12 @@ impl Process {
     #[must_use]
     pub fn belongs_to(&self, uid: u32) -> bool {
         self.uids == [uid; 3]
+    }
+
+    /// Returns the resident memory that is not a file's page cache, in bytes.
+    #[must_use]
+    pub fn own_bytes(&self) -> u64 {
+        self.anon_bytes + self.shmem_bytes
     }
 
     /// Which rights it has that its user does not have, if any: those of uid 0, or of the file that it was started from.
@@ -213,6 +221,7 @@ pub(crate) fn parse(pid: u32, stat: &str, status: &str) -> Option<Process> {
         threads: u32::try_from(number(17)?).ok()?,
         start_ticks: number(19)?,
         rss_bytes: field(status, "VmRSS:").map_or(0, |kib| kib.saturating_mul(1024)),
+        anon_bytes: field(status, "RssAnon:").map_or(0, |kib| kib.saturating_mul(1024)),
         shmem_bytes: field(status, "RssShmem:").map_or(0, |kib| kib.saturating_mul(1024)),
         tracer: field(status, "TracerPid:").and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0),
         zombie: state == "Z" || state == "X",

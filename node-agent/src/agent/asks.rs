@@ -191,7 +191,10 @@ impl Agent {
             );
         };
         let process = self.find(pid, caller)?;
-        Ok(Response::Registered { mark: self.programs.start_run(&process, is_alone) })
+        let mark = self.programs.start_run(&process, is_alone);
+        Ok(Response::Registered {
+            mark: mark.map_err(|error| Failure::new(ExitCode::NotStarted, what, error))?,
+        })
     }
 
     /// Pins or unpins the run of a process.

@@ -1,4 +1,4 @@
-//! What a node reports beside its [`Report`](super::protocol::Report), to the peers that understand it: process trees, the
+//! The details that a node sends beside its [`Report`](super::protocol::Report), to the peers that understand it: process trees, the
 //! usage of tasks, and the usage of guests.
 
 use std::time::{Duration, Instant};
@@ -73,7 +73,7 @@ pub struct Stay {
     pub warden: u32,
     /// CPU time since the family arrived.
     pub cpu_ms: u64,
-    /// Memory in use; `None` once the stay is over.
+    /// Memory in use; `None` until it has been measured, and once the stay is over.
     pub memory_bytes: Option<u64>,
 }
 

@@ -173,7 +173,7 @@ pub(super) fn prepare(
         programs: Programs::new(
             nursery,
             Care::load(dirs.run.join("care.json"))?,
-            Runs::load(dirs.run.join("runs.json"))?,
+            Runs::load(dirs.run.join("runs"))?,
         ),
         balancer: Balancer::new(me.id, options.balancing.clone(), &dirs),
         moves: Moves::default(),

@@ -51,7 +51,7 @@ impl Supervisor {
             let poll_at = Instant::now() + POLL;
             tokio::select! {
                 end = &mut self.program_end => exit = Some(end),
-                Some(signal) = signals.recv() => tree::signal(&self.started, signal),
+                Some(signal) = signals.recv() => tree::signal(&self.started, signal).await,
                 () = sleep_until(ends_at.map_or(poll_at, |ends_at| ends_at.min(poll_at))) => {}
             }
             let stop = self.reason_to_stop(ends_at, &losses);
@@ -82,7 +82,7 @@ impl Supervisor {
 
     /// Returns whether any descendant still exists.
     pub(super) fn has_processes(&self) -> bool {
-        !tree::pids(&self.started).is_empty()
+        !self.reaper.is_finished() && tree::exists(&self.started)
     }
 
     /// Waits for the processes that outlive the program, and kills them if the job is cancelled.

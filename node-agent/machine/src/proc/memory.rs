@@ -1,12 +1,15 @@
 //! Memory use of a process, with shared pages divided among the processes that map them.
+//!
+//! Pages of files are left out: the kernel can drop them, and they are the same for every process that reads the file.
+//! Measuring walks page tables under the process's address-space lock, so it may block.
+
+use migration::procfs;
 
 use super::{field, short};
 
-/// Totals from `/proc/PID/smaps_rollup`, in bytes.
+/// Anonymous and shared memory of a process at home, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// Resident set size.
-    pub resident_bytes: u64,
     /// Proportional set size: a page that `n` processes map counts `1/n`.
     pub proportional_bytes: u64,
     /// Dirty pages that another process maps too: shared memory, and private memory that relatives have shared since `fork`.
@@ -14,21 +17,36 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Measures a process. The kernel walks its page tables under its address-space lock, so this may block.
+    /// Measures a process at home.
     #[must_use]
     pub fn of(pid: u32) -> Option<Memory> {
         let text = short(&format!("/proc/{pid}/smaps_rollup"))?;
         let bytes = |name| field(&text, name).map(|kib| kib.saturating_mul(1024));
         Some(Memory {
-            resident_bytes: bytes("Rss:")?,
-            proportional_bytes: bytes("Pss:")?,
+            proportional_bytes: bytes("Pss_Anon:")? + bytes("Pss_Shmem:")?,
             shared_bytes: bytes("Shared_Dirty:")?,
         })
     }
 
-    /// Returns the sum of the proportional set sizes of those processes that still exist.
+    /// Returns the proportional set size of a body at its guest.
     #[must_use]
-    pub fn proportional_sum(pids: &[u32]) -> u64 {
-        pids.iter().filter_map(|pid| Memory::of(*pid)).map(|memory| memory.proportional_bytes).sum()
+    pub fn of_body(pid: u32) -> Option<u64> {
+        Some(without_fetched(&procfs::text(format!("/proc/{pid}/smaps")).ok()?))
     }
+}
+
+/// A body's file mappings are anonymous memory whose missing pages are fetched from home, which `smaps` flags as `um`.
+fn without_fetched(smaps: &str) -> u64 {
+    let (mut total_kib, mut mapping_kib) = (0_u64, 0);
+    for line in smaps.lines() {
+        if let Some(kib) = field(line, "Pss:") {
+            mapping_kib = kib;
+        } else if line
+            .strip_prefix("VmFlags:")
+            .is_some_and(|flags| !flags.split_whitespace().any(|flag| flag == "um"))
+        {
+            total_kib = total_kib.saturating_add(mapping_kib);
+        }
+    }
+    total_kib.saturating_mul(1024)
 }

@@ -21,8 +21,8 @@ impl Balancer {
         if !self.takes_part() || self.eviction.is_some() {
             return;
         }
-        // A wish that is refused at once frees its slot at once.
-        for _ in 0..WISHES_MAX {
+        // A request that is refused at once frees its slot at once.
+        for _ in 0..REQUESTS_MAX {
             let leaving_mib = self.leaving.keys().map(|process| self.mem_mib_of(process));
             if !self.tunables.has_out_slot(self.own_load.cores(), leaving_mib) {
                 return;
@@ -119,7 +119,7 @@ impl Balancer {
         told.iter().filter_map(|entry| self.beside(here, entry, now)).collect()
     }
 
-    /// What another node has told, with what was sent there since and what it is being asked to take.
+    /// Returns another node's reported load, plus what was sent there since and what it is being asked to take.
     fn beside(&self, here: &NodeLoad, entry: &LoadEntry, now: Duration) -> Option<NodeLoad> {
         let load = self.sends.correct(&entry.load().ok()?, entry.age(), now);
         let asked = self.inquiries.values().filter_map(|inquiry| inquiry.facts_if_asking(load.node));
@@ -179,7 +179,7 @@ impl Balancer {
 }
 
 /// Bounds the work of one search.
-const WISHES_MAX: usize = 64;
+const REQUESTS_MAX: usize = 64;
 
 /// After a refusal, other families are asked for first.
 const QUIET: Duration = Duration::from_secs(2);

@@ -1,14 +1,13 @@
 //! Where jobs meet the rest of the agent.
 
 use cluster::queue::TaskId;
-use machine::proc::{self, Memory};
 use tui::model::EventLevel;
 
 use super::{Context, Jobs, Tended};
+use crate::agent::Agent;
 use crate::agent::log::About;
 use crate::agent::programs::runs::Attempt;
 use crate::agent::protocol::NodeSample;
-use crate::agent::{Agent, Event};
 
 impl Agent {
     /// Asks about jobs, with what the other parts know.
@@ -46,28 +45,8 @@ impl Agent {
     pub(in crate::agent) fn account_jobs(&mut self) {
         let (state, balances) = (self.jobs.agreed(), self.balancer.takes_part());
         self.jobs.usage.update(&self.programs, &self.peers, &state, balances);
-        for (pid, text) in self.jobs.enforce_memory_limits(&self.programs, &self.peers, &state) {
+        for (pid, text) in self.jobs.enforce_memory_limits(&self.programs, &state) {
             self.note(EventLevel::Warning, About::process(&self.node.me.name.clone(), pid), text);
         }
-    }
-
-    /// Measures what a job's process shares with others before it leaves home. The migration turns those pages into copies,
-    /// which must not count against the job.
-    pub(in crate::agent) fn measure_copies(&self, pid: u32) {
-        if self.programs.attempt_of(pid).is_none() {
-            return;
-        }
-        let group = self.programs.inspector.groups().into_iter().find(|group| group.contains(&pid));
-        let events = self.events.clone();
-        tokio::task::spawn_blocking(move || {
-            let copied = |pid| {
-                // Shared memory stays shared.
-                let shmem_bytes = proc::process(pid)?.shmem_bytes;
-                Some((pid, Memory::of(pid)?.shared_bytes.saturating_sub(shmem_bytes)))
-            };
-            let copies = group.unwrap_or_else(|| vec![pid]).into_iter().filter_map(copied).collect();
-            // The agent may have ended.
-            let _ = events.blocking_send(Event::Copies(copies));
-        });
     }
 }

@@ -110,7 +110,7 @@ async fn end_here(dir: PathBuf, job: Arc<Job>, index: Option<u32>) -> bool {
             record.status().ok()?.filter(|status| status.has_leftovers)?;
             // A record of another cluster can have the same job number.
             let started = record.started().ok()?.filter(|started| started.owner == Some(job.owner.uid))?;
-            (!tree::pids(&started).is_empty()).then_some((record, started))
+            tree::exists(&started).then_some((record, started))
         });
         // From here on the parents kill them even if this agent dies.
         with_leftovers.inspect(|(record, _)| drop(record.set_unwanted())).collect()

@@ -2,19 +2,18 @@
 //! measurements exceed the limit.
 
 use std::collections::{HashMap, HashSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cluster::State as ClusterState;
 use cluster::queue::{End, TaskId};
 use jobs::record::{Record, Started};
 use jobs::tree;
 use machine::mark::Mark;
-use machine::proc::{self, Memory};
+use machine::proc::{Memory, Process};
 
 use super::Jobs;
 use super::usage::Away;
 use crate::agent::background::Background;
-use crate::agent::peers::Peers;
 use crate::agent::programs::Programs;
 
 /// The measurements under way, by user, and the attempts whose last one exceeded their limit.
@@ -38,7 +37,6 @@ impl Jobs {
     pub(super) fn enforce_memory_limits(
         &mut self,
         programs: &Programs,
-        peers: &Peers,
         state: &ClusterState,
     ) -> Vec<(u32, String)> {
         let mut running: HashMap<u32, Vec<Limited>> = HashMap::new();
@@ -76,14 +74,12 @@ impl Jobs {
         for (uid, tasks) in running {
             let background = by_user.entry(uid).or_default();
             if background.is_ready(DIVISOR) {
-                // The tree is walked rather than taken from the managed processes, which `run --alone` would escape.
-                let walk = |limited: Limited| {
-                    let pids = tree::pids(&limited.started);
-                    (Away::of(programs, peers, &pids), pids, limited)
+                let away = |limited: &Limited| {
+                    self.usage.away.get(&limited.started.mark()).cloned().unwrap_or_default()
                 };
-                let trees: Vec<_> = tasks.into_iter().map(walk).collect();
+                let trees: Vec<_> = tasks.into_iter().map(|limited| (away(&limited), limited)).collect();
                 background.start(move || {
-                    trees.into_iter().map(|(away, pids, limited)| measure(limited, pids, &away)).collect()
+                    trees.into_iter().map(|(away, limited)| measure(limited, &away)).collect()
                 });
             }
         }
@@ -91,14 +87,19 @@ impl Jobs {
     }
 }
 
-fn measure(limited: Limited, mut pids: Vec<u32>, away: &Away) -> (Limited, u64) {
-    pids.retain(|pid| !away.pids.contains(pid));
+fn measure(limited: Limited, away: &Away) -> (Limited, u64) {
+    // The tree is walked rather than taken from the managed processes, which `run --alone` would escape.
+    let mut at_home = tree::processes(&limited.started, Instant::now());
+    at_home.retain(|process| !away.pids.contains(&process.pid));
     // Resident sizes are cheap to read, and an upper bound.
-    let resident_bytes =
-        pids.iter().filter_map(|pid| proc::process(*pid)).map(|process| process.rss_bytes).sum();
+    let resident_bytes = at_home.iter().map(Process::own_bytes).sum();
     let home_bytes = match away.total_with(resident_bytes) <= limited.limit_bytes {
         true => resident_bytes,
-        false => Memory::proportional_sum(&pids),
+        false => at_home
+            .iter()
+            .filter_map(|process| Memory::of(process.pid))
+            .map(|memory| memory.proportional_bytes)
+            .sum(),
     };
     (limited, away.total_with(home_bytes))
 }

@@ -35,6 +35,7 @@ use crate::members::Member;
 
 mod act;
 mod asks;
+mod copies;
 mod current;
 mod intake;
 mod leftovers;
@@ -159,7 +160,9 @@ impl Jobs {
         let mut quiet = Vec::new();
         for (task, own) in &mut self.own {
             own.news |= own.obstacle.is_some();
-            if task.job.wrapping_add(task.index.into()) % LOOK_S != turn {
+            // The parents of releases up to 162d9ef speak an older interface, and cannot notify this agent.
+            let is_silent = own.program.as_ref().is_some_and(|program| program.subreaper.is_none());
+            if task.job.wrapping_add(task.index.into()) % LOOK_S != turn && !is_silent {
                 continue;
             }
             own.obstacle = None;

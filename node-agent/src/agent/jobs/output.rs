@@ -1,5 +1,7 @@
 //! Reads the output of tasks and sends signals to them, here or at the node that is their home.
 
+use std::time::Instant;
+
 use cluster::queue::{Job, State, TaskId};
 use machine::exit::{ExitCode, Failure};
 use rustix::process::Signal;
@@ -164,17 +166,20 @@ impl Jobs {
             };
             return respond(&reply, Err(Failure::new(ExitCode::Refused, what, why).next(next)));
         }
-        let mut failures = Vec::new();
-        let mut asked = Vec::new();
+        let (mut here, mut asked, since) = (Vec::new(), Vec::new(), Instant::now());
         for (task, attempt, node) in running {
             if node == self.me.id {
-                failures.extend(self.signal_here(task, attempt, signal, caller.uid).err());
+                here.push(self.signal_here((task, attempt), signal, caller.uid, since));
             } else {
                 let request = PeerRequest::Signal { task, attempt, signal, by: caller.uid };
                 asked.push((context.peers.connection(node), context.peers.name_of(node), request));
             }
         }
         tokio::spawn(async move {
+            let mut failures = Vec::new();
+            for signalled in here {
+                failures.extend(signalled.await.err());
+            }
             for (connection, name, request) in asked {
                 let done = match connection {
                     Err(refusal) => Err(refusal.reason().text),
@@ -201,17 +206,21 @@ impl Jobs {
     /// Sends a signal to a task whose home this node is, as far as the user `by` may.
     pub(in crate::agent) fn signal_here(
         &self,
-        task: TaskId,
-        attempt: u32,
+        (task, attempt): (TaskId, u32),
         signal: i32,
         by: u32,
-    ) -> Result<(), String> {
-        self.check_owner(task, by)?;
-        let signal = Signal::from_named_raw(signal).ok_or_else(|| format!("there is no signal {signal}"))?;
-        let record = Record::of(&self.dir, task, attempt);
-        let started = record.started().map_err(|error| format!("cannot read its record: {error}"))?;
-        let started = started.filter(|started| started.process().is_some()).ok_or("it does not run")?;
-        signal::send(&started, signal, by)
+        since: Instant,
+    ) -> impl Future<Output = Result<(), String>> + use<> {
+        let (allowed, record) = (self.check_owner(task, by), Record::of(&self.dir, task, attempt));
+        let send = move || {
+            allowed?;
+            let signal =
+                Signal::from_named_raw(signal).ok_or_else(|| format!("there is no signal {signal}"))?;
+            let started = record.started().map_err(|error| format!("cannot read its record: {error}"))?;
+            let started = started.filter(|started| started.process().is_some()).ok_or("it does not run")?;
+            signal::send(&started, signal, by, since)
+        };
+        async move { tokio::task::spawn_blocking(send).await.map_err(|error| error.to_string())? }
     }
 
     /// A node may say who its users are to the jobs that were submitted there; a server is believed in any case.

@@ -153,10 +153,12 @@ impl Jobs {
 
     /// Returns why the tasks of a job cannot leave their home, if one has reported that.
     fn hold_of(&self, context: &Context<'_>, job: &Job) -> Option<String> {
-        let told = context.peers.members.iter().filter_map(|member| context.peers.details(member.id));
-        let mut told =
-            told.flat_map(|details| &details.immobile).filter(|(id, _)| *id == job.id).map(|(_, why)| why);
-        let why = self.usage.immobile.get(&job.id).or_else(|| told.next())?;
+        let reported = context.peers.members.iter().filter_map(|member| context.peers.details(member.id));
+        let mut reported = reported
+            .flat_map(|details| &details.immobile)
+            .filter(|(id, _)| *id == job.id)
+            .map(|(_, why)| why);
+        let why = self.usage.immobile.get(&job.id).or_else(|| reported.next())?;
         Some(format!("cannot migrate: {}", view::shorten(why)))
     }
 

@@ -88,9 +88,9 @@ impl Jobs {
         let mut rooms: Vec<Room> = std::iter::once(own).chain(others).collect();
         rooms.iter_mut().for_each(|room| room.is_drained = agreed.drains.get(room.id).is_some());
         for room in &mut rooms {
-            let told = context.peers.details(room.id).into_iter().flat_map(|details| &details.immobile);
+            let reported = context.peers.details(room.id).into_iter().flat_map(|details| &details.immobile);
             let own = self.usage.immobile.keys().filter(|_| room.id == self.me.id);
-            let jobs = told.map(|(job, _)| job).chain(own).filter_map(|job| agreed.queue.job(*job));
+            let jobs = reported.map(|(job, _)| job).chain(own).filter_map(|job| agreed.queue.job(*job));
             room.immobile = jobs.map(|job| Program::of(&job.spec)).collect();
         }
         let taken = agreed.queue.active().filter_map(|(_, job, task)| Some((task.state.node()?, &job.spec)));

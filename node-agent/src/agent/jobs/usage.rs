@@ -24,6 +24,8 @@ pub(in crate::agent) struct Usage {
     pub(in crate::agent) immobile: BTreeMap<u64, String>,
     /// For each job's run: its number of processes, and the CPU time of the orphans that its parent had reaped, in ticks.
     reaped: HashMap<Mark, (usize, u64)>,
+    /// The part of each job's run that is at guests.
+    pub(super) away: HashMap<Mark, Away>,
     updates: u32,
 }
 
@@ -45,6 +47,7 @@ impl Usage {
         }
         self.reaped.retain(|mark, _| trees.contains_key(mark));
         self.tasks.clear();
+        self.away.clear();
         let (mut held, mut mobile) = (BTreeMap::new(), HashSet::new());
         for (mark, (attempt, pids)) in &trees {
             let readings =
@@ -53,11 +56,11 @@ impl Usage {
                 readings().map(|process| process.cpu_ticks + process.children_cpu_ticks).sum();
             let home_ms =
                 (home_ticks + self.reaped_ticks(*mark, attempt, pids.len())) * (1000 / proc::TICKS_PER_S);
-            let away = Away::of(programs, peers, pids);
+            let away = Away::of(programs, pids);
             let at_home = readings().filter(|process| !away.pids.contains(&process.pid));
             let home_bytes: u64 = at_home
                 .map(|process| {
-                    process.rss_bytes.saturating_sub(programs.inspector.overcount_bytes(process.pid))
+                    process.own_bytes().saturating_sub(programs.inspector.overcount_bytes(process.pid))
                 })
                 .sum();
             self.tasks.push(TaskUsage {
@@ -76,6 +79,7 @@ impl Usage {
                 Some(Mobility::Free) => drop(mobile.insert(attempt.task.job)),
                 _ => {}
             }
+            self.away.insert(*mark, away);
         }
         self.immobile.retain(|job, _| !mobile.contains(job));
         self.immobile.append(&mut held);
@@ -97,34 +101,36 @@ impl Usage {
 }
 
 /// The part of a process tree that is at guests.
+#[derive(Clone, Debug, Default)]
 pub(super) struct Away {
     pub(super) pids: HashSet<u32>,
     bytes: u64,
-    /// What the processes that have returned home would share if they had never left.
+    /// Memory that the processes that have returned home would share if they had never left.
     copied_bytes: u64,
 }
 
 impl Away {
-    pub(super) fn of(programs: &Programs, peers: &Peers, pids: &[u32]) -> Away {
+    fn of(programs: &Programs, pids: &[u32]) -> Away {
         let tree: HashSet<u32> = pids.iter().copied().collect();
         let copied = |pid| programs.care.get(pid).map_or(0, |cared| cared.copied_bytes);
-        let mut away = Away { pids: HashSet::new(), bytes: 0, copied_bytes: 0 };
+        let mut away = Away::default();
         let families = programs.families.homes().map(|family| &family.status);
         for status in families.filter(|status| status.at != status.home_name) {
-            let members = status.processes.iter().map(|process| process.pid);
-            let Some(member) = members.clone().find(|pid| tree.contains(pid)) else { continue };
-            away.pids.extend(members.clone());
-            let reported = programs.away.memory_bytes(&status.process, &status.at);
-            // Guests of earlier releases report resident sizes only, which overlap among several processes.
-            let resident = || programs.body_bytes(member, peers) / status.processes.len() as u64;
-            let bytes = reported.unwrap_or_else(resident).saturating_sub(members.map(copied).sum());
-            away.bytes = away.bytes.saturating_add(bytes);
+            let all = || status.processes.iter().map(|process| process.pid);
+            // Tasks that share memory with each other migrate as one family.
+            let is_of_another = |pid: &u32| !tree.contains(pid) && programs.care.get(*pid).is_some();
+            if !all().any(|pid| tree.contains(&pid)) {
+                continue;
+            }
+            away.pids.extend(all());
+            let reported = programs.away.memory_bytes(&status.process, &status.at).unwrap_or(0);
+            let each = reported.saturating_sub(all().map(copied).sum()) / all().count() as u64;
+            away.bytes =
+                away.bytes.saturating_add(each * all().filter(|pid| !is_of_another(pid)).count() as u64);
         }
-        let has_returned = |pid: &u32| {
-            !away.pids.contains(pid) && programs.care.get(*pid).is_some_and(|cared| cared.moves > 0)
-        };
-        let returned = pids.iter().copied().filter(has_returned).filter_map(|pid| programs.care.seen(pid));
-        away.copied_bytes = returned.map(|seen| copied(seen.process.pid).min(seen.process.rss_bytes)).sum();
+        let at_home =
+            pids.iter().filter(|pid| !away.pids.contains(pid)).filter_map(|pid| programs.care.seen(*pid));
+        away.copied_bytes = at_home.map(|seen| copied(seen.process.pid).min(seen.process.anon_bytes)).sum();
         away
     }
 

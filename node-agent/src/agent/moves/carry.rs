@@ -86,7 +86,7 @@ impl Agent {
                 self.programs.care.take(process);
             }
             if order.from == order.home {
-                self.measure_copies(process.pid);
+                self.credit_departure(process.pid);
             }
             if let Some(reply) = &reply {
                 let (from, to) = (order.from.clone(), order.to.clone());
@@ -167,7 +167,11 @@ impl Agent {
         let process = self.programs.own_process(cause.first);
         let response = match outcome {
             Outcome::Moved(report) => {
+                let members = self.programs.families.members_of(cause.first.0);
                 self.programs.has_moved(order.pid, cause.first, &cause.command, &report);
+                if order.from != order.home {
+                    self.credit_forks(&members, &order.from);
+                }
                 self.has_moved(process, &order.from, &report, cause.reason.is_none());
                 let text = moved_text(order, &cause.command, &report, cause.reason.as_deref());
                 self.note(EventLevel::Info, about, text);

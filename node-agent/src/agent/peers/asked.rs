@@ -1,6 +1,7 @@
 //! What other agents ask.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use machine::proc;
 use tokio::sync::oneshot;
@@ -103,8 +104,13 @@ impl Agent {
             }
             PeerRequest::Signal { task, attempt, signal, by } => {
                 let allowed = self.jobs.check_peer(id, task);
-                let signalled = allowed.and_then(|()| self.jobs.signal_here(task, attempt, signal, by));
-                PeerResponse::Signalled(signalled)
+                let signalled = self.jobs.signal_here((task, attempt), signal, by, Instant::now());
+                let signalled = async move {
+                    allowed?;
+                    signalled.await
+                };
+                tokio::spawn(async move { reply.send(PeerResponse::Signalled(signalled.await)) });
+                return;
             }
         };
         // The peer may be gone; then nobody waits for the answer.

@@ -98,9 +98,23 @@ impl Care {
     /// Like [`Care::take`], and puts the process into `run` if one is given.
     pub(in crate::agent) fn take_into(&mut self, process: &Process, run: Option<Mark>) {
         if let Some(known) = self.entry(process) {
-            (known.run, known.is_transient, known.seen) = (run.or(known.run), false, None);
+            (known.run, known.is_transient) = (run.or(known.run), false);
+            if let Some(seen) = known.seen.as_mut() {
+                // It may be about to change, however long it has rested.
+                seen.rests = 0;
+            }
             self.save();
         }
+    }
+
+    /// Manages the first process of a job even if its user is at the limit, since the job's own limits depend on it. The
+    /// queue bounds their number.
+    pub(in crate::agent) fn take_job(&mut self, process: &Process, run: Mark) {
+        let known = self.processes.entry(process.pid).or_default();
+        if known.start_ticks != process.start_ticks {
+            *known = Cared { start_ticks: process.start_ticks, ..Cared::default() };
+        }
+        self.take_into(process, Some(run));
     }
 
     /// Manages a descendant of a run. Returns false if its user has no room for it.
@@ -258,6 +272,10 @@ impl Cared {
             Some(seen) => (seen.rests + 1, Some(read_at)),
             None => (0, self.seen.as_ref().and_then(|seen| seen.rested_until)),
         };
+        if self.seen.as_ref().is_some_and(|seen| seen.process.comm != process.comm) {
+            // The deputy of a program that was started away has no arguments; at home `refresh` adds them.
+            self.command_line.clone_from(&process.comm);
+        }
         let before = self.seen.as_ref().map_or(0, |seen| seen.busy_looks);
         let busy_looks = if wants_to_run(&stat) { before.saturating_add(1) } else { 0 };
         self.seen = Some(Reading { stat, process, read_at, rests, busy_looks, rested_until });

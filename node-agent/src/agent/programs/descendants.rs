@@ -5,9 +5,9 @@
 //! each fork, but does not work in namespaces.
 
 use std::collections::HashMap;
-use std::fs;
 use std::os::unix::fs::DirEntryExt;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use jobs::record::Started;
 use machine::mark::Mark;
@@ -17,7 +17,7 @@ use wardens::confined;
 use super::Programs;
 use super::runs::{Attempt, Run};
 
-/// What is known of the node's processes from earlier scans.
+/// The node's processes as earlier scans found them.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Scanner {
     last_pid: Option<String>,
@@ -71,24 +71,40 @@ impl Origin {
 }
 
 impl Programs {
-    /// Starts a run with a process that is about to execute its program, and returns the mark that it must apply.
-    pub(in crate::agent) fn start_run(&mut self, process: &Process, is_alone: bool) -> Mark {
-        let mark = Mark::new(process.pid, process.start_ticks);
-        let outer = Mark::of(process.pid).or_else(|| self.run_of(process.parent));
-        let run = self.runs.get_or_insert(mark, Run::new(process.uids[0], proc::now_ticks()));
-        run.is_alone = is_alone;
-        run.outer = run.outer.or(outer.filter(|outer| *outer != mark));
-        self.runs.save();
-        self.care.take_into(process, Some(mark));
-        mark
+    /// Starts a run with a process that is about to execute its program, and returns the mark that it must apply. If its user
+    /// is at the limit, the process is not managed.
+    ///
+    /// # Errors
+    /// If it is started in a confined run and cannot be confined itself.
+    pub(in crate::agent) fn start_run(&mut self, process: &Process, is_alone: bool) -> io::Result<Mark> {
+        let (mark, uid) = (Mark::new(process.pid, process.start_ticks), process.uids[0]);
+        let outer =
+            Mark::of(process.pid).or_else(|| self.run_of(process.parent)).filter(|outer| *outer != mark);
+        let own_outer = outer.filter(|outer| self.runs.get(*outer).is_some_and(|run| run.uid == uid));
+        own_outer.map_or(Ok(()), |outer| self.inherit_bounds(process, outer))?;
+        let has_room = self.care.get(process.pid).is_some() || self.care.has_room_for(uid);
+        if has_room && self.runs.has_room_for(uid) {
+            self.runs.get_or_insert(mark, Run::new(uid, proc::now_ticks()));
+            self.runs.update(mark, |run| (run.is_alone, run.outer) = (is_alone, run.outer.or(outer)));
+            self.care.take_into(process, Some(mark));
+        } else if self.runs.get(mark).is_none() {
+            self.care.take(process);
+        }
+        Ok(mark)
     }
 
     /// Records the run of a job's attempt. Its program may have ended already.
     pub(in crate::agent) fn start_job_run(&mut self, started: &Started, uid: u32, attempt: Attempt) {
-        let mark = started.mark();
-        self.runs.get_or_insert(mark, Run::new(uid, started.start_ticks)).attempt = Some(attempt);
-        if let Some(process) = started.process() {
-            self.care.take_into(&process, Some(mark));
+        let (mark, is_over) = (started.mark(), attempt.is_over);
+        let run = self.runs.get_or_insert(mark, Run::new(uid, started.start_ticks));
+        // The parents of releases up to 162d9ef would neither notice a lost worker nor end it.
+        run.is_alone |= started.subreaper.is_none();
+        run.attempt = Some(attempt);
+        if is_over {
+            // While the program runs, the next agent finds it in the job's record.
+            self.runs.update(mark, |_| {});
+        } else if let Some(process) = started.process() {
+            self.care.take_job(&process, mark);
         }
     }
 
@@ -159,11 +175,15 @@ impl Programs {
         start_ticks.is_some_and(|ticks| ticks <= child.start_ticks && proc::lives(parent, ticks))
     }
 
+    /// Confines a process like its run. Wardens look for bounds along the chain of parents, which ends at an orphan.
+    fn inherit_bounds(&self, process: &Process, run: Mark) -> io::Result<()> {
+        self.runs
+            .bounds(run)
+            .map_or(Ok(()), |bounds| confined::remember(&self.nursery.dir, process.pid, &bounds))
+    }
+
     fn manage(&mut self, process: &Process, run: Mark) -> bool {
-        // Wardens look for bounds along the chain of parents, which ends at an orphan.
-        if let Some(bounds) = self.runs.bounds(run)
-            && let Err(error) = confined::remember(&self.nursery.dir, process.pid, &bounds)
-        {
+        if let Err(error) = self.inherit_bounds(process, run) {
             tracing::debug!(%error, "process {} is not managed: cannot confine it", process.pid);
             return false;
         }

@@ -126,6 +126,13 @@ impl Families {
         self.homes().find(|family| family.status.process == *first)
     }
 
+    /// Returns the processes of the family of this node that began with `first`, or that one alone if there is none.
+    pub(in crate::agent) fn members_of(&self, first: u32) -> Vec<u32> {
+        let family = self.homes().find(|family| family.status.process.pid == first);
+        family
+            .map_or(vec![first], |family| family.status.processes.iter().map(|process| process.pid).collect())
+    }
+
     /// The family of another node one of whose bodies has this pid here.
     pub(in crate::agent) fn of_body(&self, local_pid: u32) -> Option<&Family> {
         self.guests()

@@ -103,10 +103,12 @@ impl Inspector {
         !self.unsettled.contains(&pid)
     }
 
-    /// Returns by how much the resident size of a process overstates its share of the memory.
+    /// Returns by how much [`Process::own_bytes`] overstates its share of the memory.
     pub(in crate::agent) fn overcount_bytes(&self, pid: u32) -> u64 {
-        let memory = self.findings.get(&pid).map(|findings| findings.memory).unwrap_or_default();
-        memory.resident_bytes.saturating_sub(memory.proportional_bytes)
+        let overcount = |findings: &Findings| {
+            findings.process.own_bytes().saturating_sub(findings.memory.proportional_bytes)
+        };
+        self.findings.get(&pid).map_or(0, overcount)
     }
 
     /// Returns the groups of two or more processes that share memory, each with its oldest process first.

@@ -40,7 +40,7 @@ pub(super) struct Programs {
     pub(super) inspector: Inspector,
     pub(super) away: AwayAccounts,
     pub(super) guest_meter: GuestMeter,
-    /// Users who were told that they have too many managed processes.
+    /// Users whose limit on managed processes has been reported in an event.
     full_users: HashSet<u32>,
     /// Those that have a warden here.
     pub(super) families: Families,

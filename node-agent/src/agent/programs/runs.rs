@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsStr;
+use std::fs;
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use cluster::queue::TaskId;
@@ -12,15 +13,14 @@ use machine::config::{self, ConfigError};
 use machine::mark::Mark;
 use serde::{Deserialize, Serialize};
 
-/// The runs of this node. They are kept in the run directory for the next agent.
+/// The runs of this node. Each has a file in the run directory for the next agent.
 #[derive(Debug)]
 pub(in crate::agent) struct Runs {
-    file: PathBuf,
+    dir: PathBuf,
     runs: BTreeMap<Mark, Run>,
-    is_unsaved: bool,
 }
 
-/// What applies to all processes of a run.
+/// The settings that apply to all processes of a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(in crate::agent) struct Run {
@@ -70,10 +70,23 @@ impl Runs {
     /// Reads the runs that an earlier agent left.
     ///
     /// # Errors
-    /// If the file exists but is unusable.
-    pub(in crate::agent) fn load(file: PathBuf) -> Result<Runs, ConfigError> {
-        let runs: Vec<(Mark, Run)> = config::read_json(&file)?.unwrap_or_default();
-        Ok(Runs { file, runs: runs.into_iter().collect(), is_unsaved: false })
+    /// If the directory cannot be created, or a file in it is unusable.
+    pub(in crate::agent) fn load(dir: PathBuf) -> Result<Runs, ConfigError> {
+        let entries = fs::create_dir_all(&dir).and_then(|()| fs::read_dir(&dir));
+        let entries = entries.map_err(|source| ConfigError::Read { path: dir.clone(), source })?;
+        let files = entries
+            .flatten()
+            .map(|entry| entry.path())
+            .filter(|path| path.extension().is_some_and(|kind| kind == "json"));
+        let runs = files
+            .filter_map(|file| config::read_json::<(Mark, Run)>(&file).transpose())
+            .collect::<Result<_, _>>()?;
+        Ok(Runs { dir, runs })
+    }
+
+    /// Returns whether a user may start another run.
+    pub(in crate::agent) fn has_room_for(&self, uid: u32) -> bool {
+        self.runs.values().filter(|run| run.uid == uid && run.attempt.is_none()).count() < PER_USER_MAX
     }
 
     pub(in crate::agent) fn is_empty(&self) -> bool {
@@ -88,9 +101,8 @@ impl Runs {
         self.runs.iter().map(|(mark, run)| (*mark, run))
     }
 
-    /// Returns a run for a change that is saved, after adding `new` if there is none.
+    /// Returns a run after adding `new` if there is none. Nothing is saved until it is [updated](Runs::update).
     pub(in crate::agent) fn get_or_insert(&mut self, mark: Mark, new: Run) -> &mut Run {
-        self.is_unsaved = true;
         self.runs.entry(mark).or_insert(new)
     }
 
@@ -98,7 +110,9 @@ impl Runs {
     pub(in crate::agent) fn update(&mut self, mark: Mark, change: impl FnOnce(&mut Run)) {
         if let Some(run) = self.runs.get_mut(&mark) {
             change(run);
-            self.save();
+            if let Err(error) = config::write_json(&file_of(&self.dir, mark), &(mark, run)) {
+                tracing::warn!("a restarted agent will not know this run: {error}");
+            }
         }
     }
 
@@ -142,27 +156,27 @@ impl Runs {
         }
     }
 
-    /// Forgets the runs that have had no process for a while, and saves pending changes.
+    /// Forgets the runs that have had no process for a while.
     pub(in crate::agent) fn retain(&mut self, inhabited: impl Iterator<Item = Mark>, now: Instant) {
         let alive: HashSet<Mark> =
             inhabited.flat_map(|mark| self.enclosing(mark)).map(|(mark, _)| mark).collect();
-        let before = self.runs.len();
-        self.runs.retain(|mark, run| {
+        let ended = self.runs.extract_if(.., |mark, run| {
             run.empty_since = (!alive.contains(mark)).then(|| run.empty_since.unwrap_or(now));
-            run.empty_since.is_none_or(|since| now.duration_since(since) < EMPTY_MAX)
+            run.empty_since.is_some_and(|since| now.duration_since(since) >= EMPTY_MAX)
         });
-        if self.is_unsaved || self.runs.len() != before {
-            self.save();
-        }
-    }
-
-    pub(in crate::agent) fn save(&mut self) {
-        self.is_unsaved = false;
-        if let Err(error) = config::write_json(&self.file, &self.runs.iter().collect::<Vec<_>>()) {
-            tracing::warn!("a restarted agent will not know the runs: {error}");
+        for (mark, _) in ended {
+            // The run of a job may never have had a file.
+            let _ = fs::remove_file(file_of(&self.dir, mark));
         }
     }
 }
+
+fn file_of(dir: &Path, mark: Mark) -> PathBuf {
+    dir.join(format!("{mark}.json"))
+}
+
+/// Runs of one user, without those of jobs. Twice the limit on processes leaves room for runs that have just ended.
+const PER_USER_MAX: usize = 2 * super::care::PER_USER_MAX;
 
 /// A scan can miss a daemon that forks just then, so an empty run is kept for a few more scans.
 const EMPTY_MAX: Duration = Duration::from_secs(3);
@@ -179,14 +193,15 @@ mod tests {
     #[test]
     fn an_inner_run_has_the_pin_and_the_bounds_of_its_users_outer_run() {
         let dir = tempfile::tempdir().unwrap();
-        let mut runs = Runs::load(dir.path().join("runs.json")).unwrap();
+        let mut runs = Runs::load(dir.path().join("runs")).unwrap();
         let [outer, inner, foreign] = [1, 2, 3].map(|pid| Mark::new(pid, 7));
         let bounds = Bounds { profile: Profile::Files, directory: OsStr::from_bytes(b"/tmp/\xff").into() };
         runs.get_or_insert(outer, Run::new(1000, 0)).confine(&bounds);
         runs.get_or_insert(inner, Run::new(1000, 0)).outer = Some(outer);
         runs.get_or_insert(foreign, Run::new(1001, 0)).outer = Some(outer);
+        [inner, foreign].into_iter().for_each(|mark| runs.update(mark, |_| {}));
         runs.pin(outer, true);
-        let mut runs = Runs::load(dir.path().join("runs.json")).unwrap();
+        let mut runs = Runs::load(dir.path().join("runs")).unwrap();
         assert_eq!((runs.is_pinned(inner), runs.bounds(inner)), (true, Some(bounds)));
         assert_eq!((runs.is_pinned(foreign), runs.bounds(foreign)), (false, None));
         runs.pin(foreign, false);
@@ -196,5 +211,6 @@ mod tests {
         assert!(runs.get(foreign).is_some());
         runs.retain([inner].into_iter(), now + EMPTY_MAX);
         assert_eq!(runs.iter().map(|(mark, _)| mark).collect::<Vec<_>>(), [outer, inner]);
+        assert_eq!(fs::read_dir(dir.path().join("runs")).unwrap().count(), 2);
     }
 }

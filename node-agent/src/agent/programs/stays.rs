@@ -1,6 +1,6 @@
 //! CPU time and memory of families that are away: guests measure them, and their homes add them up.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use machine::mark::Mark;
@@ -16,9 +16,9 @@ use crate::agent::details::Stay;
 /// Measures the guests of this node.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct GuestMeter {
-    by_home: HashMap<NodeId, Background<Vec<(ProcessId, u64)>>>,
-    /// Proportional set sizes of the families with several processes, whose resident sizes overlap.
-    proportional_bytes: HashMap<ProcessId, u64>,
+    by_home: HashMap<NodeId, Background<Vec<(u32, Measured)>>>,
+    /// The last measurement of each stay, by guest warden.
+    measured: HashMap<u32, Measured>,
     /// Final figures, which are repeated until every home has had its turn.
     ended: Vec<(Stay, Instant)>,
 }
@@ -31,8 +31,6 @@ impl GuestMeter {
         published: Vec<(CpuTime, bool)>,
         repeat_for: Duration,
     ) -> Vec<Stay> {
-        self.proportional_bytes.extend(self.by_home.values_mut().filter_map(Background::take).flatten());
-        let mut several: HashMap<NodeId, Vec<(ProcessId, Vec<u32>)>> = HashMap::new();
         let mut cpu_ms = HashMap::new();
         for (time, is_final) in published {
             let CpuTime { family, warden, .. } = time;
@@ -42,44 +40,64 @@ impl GuestMeter {
                     .push((Stay { family, warden, cpu_ms: time.cpu_ms, memory_bytes: None }, Instant::now()));
             }
         }
-        let mut stays = Vec::new();
-        for status in families.guests().map(|family| &family.status) {
-            let bodies: Vec<_> =
-                status.processes.iter().filter_map(|body| proc::process(body.local_pid)).collect();
-            let largest = bodies.iter().map(|body| body.rss_bytes).max().unwrap_or(0);
-            let memory_bytes = if bodies.len() > 1 {
-                let pids = bodies.iter().map(|body| body.pid).collect();
-                several.entry(status.process.home).or_default().push((status.process, pids));
-                self.proportional_bytes.get(&status.process).copied().unwrap_or(largest)
-            } else {
-                largest
-            };
-            let (family, warden, cpu_ms) =
-                (status.process, status.pid, cpu_ms.get(&status.pid).copied().unwrap_or(0));
-            stays.push(Stay { family, warden, cpu_ms, memory_bytes: Some(memory_bytes) });
-        }
-        self.proportional_bytes.retain(|family, _| {
-            several
-                .get(&family.home)
-                .is_some_and(|families| families.iter().any(|(other, _)| other == family))
+        self.measure_memory(families);
+        self.ended.retain(|(_, at)| at.elapsed() < repeat_for);
+        let current = families.guests().map(|family| Stay {
+            family: family.status.process,
+            warden: family.status.pid,
+            cpu_ms: cpu_ms.get(&family.status.pid).copied().unwrap_or(0),
+            memory_bytes: self.measured.get(&family.status.pid).map(|measured| measured.bytes),
         });
-        self.by_home
-            .retain(|home, background| several.contains_key(home) || !background.is_ready(MEMORY_DIVISOR));
-        for (home, families) in several {
-            let background = self.by_home.entry(home).or_default();
-            if background.is_ready(MEMORY_DIVISOR) {
-                let measure =
-                    |(family, pids): (ProcessId, Vec<u32>)| (family, Memory::proportional_sum(&pids));
-                background.start(move || families.into_iter().map(measure).collect());
+        current.chain(self.ended.iter().map(|(stay, _)| *stay)).collect()
+    }
+
+    fn measure_memory(&mut self, families: &Families) {
+        self.measured.extend(self.by_home.values_mut().filter_map(Background::take).flatten());
+        let wardens: HashSet<u32> = families.guests().map(|family| family.status.pid).collect();
+        self.measured.retain(|warden, _| wardens.contains(warden));
+        let mut due: HashMap<NodeId, Vec<(u32, u64, Vec<u32>)>> = HashMap::new();
+        for status in
+            families.guests().map(|family| &family.status).filter(|status| !status.processes.is_empty())
+        {
+            let pids: Vec<u32> = status.processes.iter().map(|body| body.local_pid).collect();
+            let resident_bytes: u64 =
+                pids.iter().filter_map(|pid| proc::process(*pid)).map(|body| body.rss_bytes).sum();
+            // Among several processes, a write can turn a shared page into two without changing any resident size.
+            let is_unchanged = |last: &Measured| {
+                pids.len() == 1 && last.resident_bytes.abs_diff(resident_bytes) <= resident_bytes / 100
+            };
+            if !self.measured.get(&status.pid).is_some_and(is_unchanged) {
+                due.entry(status.process.home).or_default().push((status.pid, resident_bytes, pids));
             }
         }
-        self.ended.retain(|(_, at)| at.elapsed() < repeat_for);
-        stays.extend(self.ended.iter().map(|(stay, _)| *stay));
-        stays
+        self.by_home
+            .retain(|home, background| due.contains_key(home) || !background.is_ready(MEMORY_DIVISOR));
+        for (home, stays) in due {
+            let background = self.by_home.entry(home).or_default();
+            if background.is_ready(MEMORY_DIVISOR) {
+                let measure = |(warden, resident_bytes, pids): (u32, u64, Vec<u32>)| {
+                    (
+                        warden,
+                        Measured {
+                            resident_bytes,
+                            bytes: pids.into_iter().filter_map(Memory::of_body).sum(),
+                        },
+                    )
+                };
+                background.start(move || stays.into_iter().map(measure).collect());
+            }
+        }
     }
 }
 
-/// What guests have reported about the families of this home.
+#[derive(Debug)]
+struct Measured {
+    /// The family's resident size at that time.
+    resident_bytes: u64,
+    bytes: u64,
+}
+
+/// The usage that guests have reported for the families of this home.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct AwayAccounts(HashMap<ProcessId, Account>);
 

@@ -71,7 +71,9 @@ impl Agent {
     /// Takes in which programs have come home by themselves, whatever their wardens said last.
     pub(in crate::agent) fn hear_of_homecomings(&mut self) {
         for Homecoming { pid, command, what } in self.programs.nursery.homecomings() {
+            let (members, from) = (self.programs.families.members_of(pid), self.programs.residence(pid));
             self.programs.families.came_home(pid);
+            self.credit_forks(&members, &from);
             let about = About::process(&self.node.me.name.clone(), pid);
             self.note(EventLevel::Info, about, format!("{pid} {command}: {CAME_HOME}{what}"));
         }

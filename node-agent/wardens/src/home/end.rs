@@ -54,10 +54,17 @@ impl HomeWarden {
         let kind = if is_known { KNOWN_LOST_FILE } else { LOST_FILE };
         let text = format!("{reason}; it has ended with status {JOB_LOST}");
         self.leave(kind, &text);
-        let processes = self.deputy.iter().flat_map(Deputy::pids).filter_map(proc::process);
-        let lost = processes.filter(|process| !process.zombie).min_by_key(|process| process.start_ticks);
-        if let (Some(lost), Some(wardens)) = (lost, self.settings.control.parent()) {
-            losses::report(wardens, &lost, &format!("{text} (process {})", lost.pid));
+        let Some(wardens) = self.settings.control.parent() else { return };
+        let lost: Vec<_> = self
+            .deputy
+            .iter()
+            .flat_map(Deputy::pids)
+            .filter_map(proc::process)
+            .filter(|process| !process.zombie)
+            .collect();
+        // Processes that share memory can belong to several jobs.
+        for process in lost.iter().filter(|process| lost.iter().all(|other| other.pid != process.parent)) {
+            losses::report(wardens, process, &format!("{text} (process {})", process.pid));
         }
     }
 

@@ -83,6 +83,11 @@ fn who_has_just_come_counts_as_its_last_node_said() {
 #[test]
 fn waiting_for_calls_away_from_home_is_no_idleness() {
     let idle = shell("read x");
+    let deadline = std::time::Instant::now() + Duration::from_secs(20);
+    while !migration::procfs::text(format!("/proc/{}/syscall", idle.0.id())).unwrap().starts_with("0 0x0 ") {
+        assert!(std::time::Instant::now() < deadline, "the shell does not wait for its input");
+        std::thread::yield_now();
+    }
     let demand = |calls_per_s, told| {
         let told = Some(Appetite::told(told, 30.0));
         let subject = Subject { told, calls_per_s: Some(calls_per_s), ..subject(vec![idle.0.id()]) };
