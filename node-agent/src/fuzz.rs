@@ -72,14 +72,20 @@ fn accept() -> Accept {
 fn details() -> Details {
     let (task, nodes) = (TaskId { job: 71, index: 3 }, vec![policy::balance::NodeNumber(2)]);
     Details {
-        processes: vec![TreeNode { pid: 78, parent: Some(77), job: Some("71_3".into()), is_held: true }],
+        processes: vec![TreeNode {
+            pid: 78,
+            parent: Some(77),
+            job: Some("71_3".into()),
+            is_held: true,
+            is_pinned: false,
+        }],
         tasks: vec![TaskUsage {
             task,
             attempt: 1,
             is_over: false,
             processes: 2,
             cpu_ms: 900,
-            memory_bytes: 4096,
+            memory_bytes: Some(4096),
             nodes,
         }],
         immobile: vec![(71, "sim: it is pinned".into())],

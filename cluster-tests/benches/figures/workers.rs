@@ -32,13 +32,20 @@ pub(crate) fn xargs(bench: &Bench) -> Result<Section> {
 
 /// The time from the start of a run until every node has its share of the workers, give or take one.
 pub(crate) fn spread(bench: &Bench) -> Result<Section> {
+    // The CPU time that home spends on each migration is the limit, so the result depends on its quota.
+    let rows = [spread_with(bench, 1000)?, spread_with(bench, QUOTA_THOUSANDTHS)?];
+    Ok(Section { name: "Workers: spreading", rows: rows.into() })
+}
+
+fn spread_with(bench: &Bench, quota_thousandths: u32) -> Result<Row> {
     let mut times = Sample::default();
     for _ in 0..bench.pick(1, 5) {
-        let cluster = Containers::new(Some(QUOTA_THOUSANDTHS))?;
+        let cluster = Containers::new(Some(quota_thousandths))?;
         cluster.write("worker", WORKER)?;
-        // The workers outlast the measurement and end with the containers.
-        let (_running, started_unix_ms) =
-            cluster.start(Start::Managed, &xargs_command(SPREAD_WORKERS, 1000))?;
+        // The workers outlast the measurement and end with the containers. `xargs` would wait for the `exec` of each, which
+        // under the quota takes longer than spreading them.
+        let command = format!("bash -c 'for _ in {{1..{SPREAD_WORKERS}}}; do perl worker 1000 & done; wait'");
+        let (_running, started_unix_ms) = cluster.start(Start::Managed, &command)?;
         let deadline = Instant::now() + PATIENCE;
         let spread_unix_ms = loop {
             thread::sleep(EVENTS_INTERVAL);
@@ -53,8 +60,9 @@ pub(crate) fn spread(bench: &Bench) -> Result<Section> {
         };
         times.push(spread_unix_ms as f64 - started_unix_ms);
     }
-    let row = Row::new(format!("{SPREAD_WORKERS} workers, until each node has 7 to 9"), Unit::Millis, times);
-    Ok(Section { name: "Workers: spreading", rows: vec![row.goal(Goal::AtMost(3000.0))] })
+    let cores = f64::from(quota_thousandths) / 1000.0;
+    let name = format!("{SPREAD_WORKERS} workers, 7 to 9 at each node of {cores} core");
+    Ok(Row::new(name, Unit::Millis, times).goal(Goal::AtMost(3000.0)))
 }
 
 /// A build whose compilations are too short to repay a migration.

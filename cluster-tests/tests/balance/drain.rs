@@ -51,7 +51,7 @@ pub(crate) fn a_family_leaves_without_its_first_process() {
     wait_for("what is left", || {
         left = processes(&lab)
             .iter()
-            .find(|one| one["command"] == "memhash")
+            .find(|one| one["command"].as_str().is_some_and(|command| command.starts_with(&program)))
             .and_then(|one| one["pid"].as_u64());
         left.is_some()
     });

@@ -68,7 +68,11 @@ fn move_takes_all(lab: &Lab) {
     let tree = Tree::submit(lab, "move", "", "exec idle leader", Sigterm::Obeyed);
     let count = tree.pids.len() + 1;
     until(lab, "all processes in the job's row", || job(lab, &tree.job)["processes"] == count);
+    // A worker that is at the target already must be held there like the others.
+    tree.shell.migrate(tree.pids[0], "n2");
+    tree.shell.run(&format!("homing unpin {}", tree.pids[0]));
     tree.shell.run(&format!("homing move -j {} n2", tree.job));
+    assert!(tree.pids.iter().all(|&pid| tree.shell.why(pid)["pinned"] == true), "{}", report(lab));
     assert_eq!(lab.node(2).bodies().unwrap().len(), count, "{}", report(lab));
     until(lab, "n2 as the job's only node", || job(lab, &tree.job)["nodes"] == serde_json::json!(["n2"]));
     tree.shell.run(&format!("homing move -j {} home", tree.job));

@@ -191,6 +191,7 @@ impl Agent {
             );
         };
         let process = self.find(pid, caller)?;
+        self.balancer.expect_workers(self.started.elapsed());
         let mark = self.programs.start_run(&process, is_alone);
         Ok(Response::Registered {
             mark: mark.map_err(|error| Failure::new(ExitCode::NotStarted, what, error))?,

@@ -22,7 +22,7 @@ pub(super) const MANAGES_TREES: &str = "manages process trees";
 /// One node's details. They are sent once a second while there are any.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Details {
-    /// The managed processes that have a managed parent, a job or an obstacle.
+    /// The managed processes that have a managed parent, a job, an obstacle or a pin.
     pub processes: Vec<TreeNode>,
     /// The tasks with processes whose home the sender is.
     pub tasks: Vec<TaskUsage>,
@@ -43,6 +43,8 @@ pub struct TreeNode {
     pub job: Option<String>,
     /// Whether it cannot migrate. The reason can name files, so it stays at home.
     pub is_held: bool,
+    /// Whether a user keeps it where it is.
+    pub is_pinned: bool,
 }
 
 /// Sums over the process tree of a task, across nodes.
@@ -58,8 +60,8 @@ pub struct TaskUsage {
     pub processes: u32,
     /// CPU time, including that of processes that have ended.
     pub cpu_ms: u64,
-    /// Memory in use, with shared pages counted once.
-    pub memory_bytes: u64,
+    /// Memory in use, with shared pages counted once; `None` while a part has not been measured.
+    pub memory_bytes: Option<u64>,
     /// The nodes where its processes are, the busiest first.
     pub nodes: Vec<NodeNumber>,
 }
@@ -114,7 +116,14 @@ impl Agent {
         let node = |pid| {
             let (parent, job) = self.parent_and_job(pid);
             let is_held = self.programs.hold(pid).is_some();
-            (parent.is_some() || job.is_some() || is_held).then_some(TreeNode { pid, parent, job, is_held })
+            let is_pinned = self.programs.is_process_pinned(pid);
+            (parent.is_some() || job.is_some() || is_held || is_pinned).then_some(TreeNode {
+                pid,
+                parent,
+                job,
+                is_held,
+                is_pinned,
+            })
         };
         let processes =
             self.reporter.report.processes.iter().filter_map(|process| node(process.pid)).collect();
@@ -154,7 +163,13 @@ impl Agent {
             let hold =
                 self.programs.hold(process.pid).map(|hold| if may_read { hold } else { held_at(&view.node) });
             let (parent, job) = self.parent_and_job(process.pid);
-            Some(Lineage { process: process.id(), parent, job, hold })
+            Some(Lineage {
+                process: process.id(),
+                parent,
+                job,
+                hold,
+                pinned: self.programs.is_process_pinned(process.pid),
+            })
         });
         let others = self.peers.members.iter().flat_map(|member| {
             let nodes = self.peers.details(member.id).into_iter().flat_map(|details| &details.processes);
@@ -163,6 +178,7 @@ impl Agent {
                 parent: node.parent,
                 job: node.job.clone(),
                 hold: node.is_held.then(|| held_at(&member.name)),
+                pinned: node.is_pinned,
             })
         });
         view.lineage = own.chain(others).collect();
@@ -209,10 +225,16 @@ mod tests {
             is_over: true,
             processes: u32::MAX,
             cpu_ms: u64::MAX,
-            memory_bytes: u64::MAX,
+            memory_bytes: Some(u64::MAX),
             nodes: vec![NodeNumber(u32::MAX); 100],
         };
-        let node = TreeNode { pid: u32::MAX, parent: Some(u32::MAX), job: Some(long.clone()), is_held: true };
+        let node = TreeNode {
+            pid: u32::MAX,
+            parent: Some(u32::MAX),
+            job: Some(long.clone()),
+            is_held: true,
+            is_pinned: true,
+        };
         let details = Details {
             processes: vec![node; 5000],
             tasks: vec![usage; 5000],

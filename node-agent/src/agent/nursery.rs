@@ -60,8 +60,8 @@ pub(super) struct Nursery {
     pub(super) family_memory_bytes: u64,
     /// What this machine cannot do for moves.
     pub(super) obstacles: Known,
-    /// Held while a home warden starts: two of them for one process would fight for it.
-    pub(super) starting: Mutex<()>,
+    /// Held while a home warden starts, chosen by PID: two of them for one process would fight for it.
+    pub(super) starting: [Mutex<()>; 32],
     /// Read while any warden starts: between two looks at its socket that is no longer the former one's.
     pub(super) births: RwLock<()>,
 }
@@ -117,16 +117,19 @@ impl Nursery {
         start_ticks: u64,
         deadline: Instant,
     ) -> Result<Conversation, WardenError> {
-        let _alone = self.starting.lock().await;
+        let _alone = self.starting[pid as usize % self.starting.len()].lock().await;
         let _birth = self.births.read().await;
         let socket = self.home_socket(pid, start_ticks);
         if let Some(conversation) = greet(&socket, deadline).await? {
             return Ok(conversation);
         }
         remove_remains(&socket);
-        let mut command = self.command("home", &socket)?;
-        command.args(["--pid", &pid.to_string()]).stdin(Stdio::null()).stdout(Stdio::null());
-        let mut child = command.spawn().map_err(WardenError::Start)?;
+        let start = async || {
+            let mut command = self.command("home", &socket)?;
+            command.args(["--pid", &pid.to_string()]).stdin(Stdio::null()).stdout(Stdio::null());
+            spawn(command).await
+        };
+        let mut child = start().await?;
         loop {
             match greet(&socket, deadline).await {
                 Ok(None) => {}
@@ -143,7 +146,7 @@ impl Nursery {
             if ended_how.is_some_and(|how| how.success()) && Instant::now() < deadline {
                 // Somebody else, who only asks how the family is, has found the new socket first and has left: with no
                 // other visitor the warden took itself for one that is not needed.
-                child = command.spawn().map_err(WardenError::Start)?;
+                child = start().await?;
             } else if ended_how.is_some() {
                 let error = ended(&socket);
                 remove_remains(&socket);
@@ -170,7 +173,7 @@ impl Nursery {
         let socket = self.guest_socket(offer.process, offer.epoch.0);
         let mut command = self.command("guest", &socket)?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().map_err(WardenError::Start)?;
+        let mut child = spawn(command).await?;
         let (Some(stdin), Some(stdout), Some(pid)) = (child.stdin.take(), child.stdout.take(), child.id())
         else {
             return Err(WardenError::Start(io::Error::other("no pipes to it")));
@@ -245,6 +248,12 @@ impl Nursery {
         command.current_dir("/").stderr(log);
         Ok(command)
     }
+}
+
+/// Spawns off the agent's thread: the caller waits for the child's `exec`, which on a crowded node takes a scheduling round.
+async fn spawn(mut command: Command) -> Result<Child, WardenError> {
+    let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
+    spawned.map_err(io::Error::other).and_then(|child| child).map_err(WardenError::Start)
 }
 
 /// Removes the socket and the log of a warden that is gone.

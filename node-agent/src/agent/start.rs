@@ -13,7 +13,7 @@ use machine::proc;
 use ports::users::Trust;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{Mutex, RwLock, mpsc};
+use tokio::sync::{RwLock, mpsc};
 use transport::endpoint::{AgentEndpoint, Peer};
 use transport::identity::NodeIdentity;
 use transport::version::Versions;
@@ -154,7 +154,7 @@ pub(super) fn prepare(
         reserve: options.reserve.clone(),
         family_memory_bytes: options.reserve.family_bytes(proc::memory_bytes()),
         obstacles: Known::default(),
-        starting: Mutex::new(()),
+        starting: Default::default(),
         births: RwLock::new(()),
     };
     let members = Members::load(&dirs.members_file())?;

@@ -24,12 +24,11 @@ pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), 
     for pass in 1..=PASSES {
         for pid in pids {
             handled.insert(pid);
-            // A descendant may have come along with a relative.
-            if is_at_target(&mut client, pid, args).await? && pass > 1 {
-                continue;
-            }
-            let moved = migrate_one(common, &mut client, pid, args).await;
-            if moved.is_err() && (pass == 1 || !has_ended(&mut client, pid).await) {
+            // A descendant that is there already is asked for all the same, which pins it.
+            let is_there = is_at_target(&mut client, pid, args).await? && pass > 1;
+            let common = Common { quiet: common.quiet || is_there, ..common.clone() };
+            let moved = migrate_one(&common, &mut client, pid, args).await;
+            if moved.is_err() && !is_there && (pass == 1 || !has_ended(&mut client, pid).await) {
                 result = result.and(moved);
             }
         }

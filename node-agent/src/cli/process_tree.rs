@@ -65,7 +65,13 @@ mod tests {
                 last_pause_us: None,
                 moves: 0,
             };
-            view.lineage.push(Lineage { process: process.id(), parent, job: None, hold: None });
+            view.lineage.push(Lineage {
+                process: process.id(),
+                parent,
+                job: None,
+                hold: None,
+                pinned: false,
+            });
             view.processes.push(process);
         }
         let shown: Vec<_> = rows(&view).iter().map(|row| (row.process.pid, row.depth)).collect();

@@ -87,8 +87,10 @@ fn process_row(view: &View, &Row { process, lineage, depth }: &Row<'_>) -> Vec<S
     });
     let last_event = view.events.iter().rfind(|event| event.process.as_ref() == Some(&process.id()));
     let returned = last_event.and_then(|event| Some(event.text[event.text.find(CAME_HOME)?..].to_owned()));
+    let pinned = lineage.filter(|lineage| lineage.pinned).map(|_| "pinned".to_owned());
     let hold = lineage.and_then(|lineage| Some(format!("cannot migrate: {}", lineage.hold.as_ref()?)));
-    let notes: Vec<String> = last_move.into_iter().chain(returned).chain(confined).chain(hold).collect();
+    let notes: Vec<String> =
+        last_move.into_iter().chain(returned).chain(confined).chain(pinned).chain(hold).collect();
     let indent = "  ".repeat(depth.min(DEPTH_SHOWN));
     let away = process.state != ProcessState::Home;
     vec![

@@ -15,4 +15,6 @@ pub struct Lineage {
     pub job: Option<String>,
     /// Why it cannot migrate, if that is known.
     pub hold: Option<String>,
+    /// Whether it is pinned, or was moved by hand, and so does not migrate by load.
+    pub pinned: bool,
 }

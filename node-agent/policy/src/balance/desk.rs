@@ -191,7 +191,7 @@ mod tests {
                 .filter(|process| admit(&mut desk, &Claim { mem_mib, ..claim(*process, 0) }).is_ok())
                 .count()
         };
-        assert_eq!([admitted(200.0), admitted(50.0), admitted(1.0)], [2, 4, 16]);
+        assert_eq!([admitted(200.0), admitted(50.0), admitted(1.0)], [2, 4, 32]);
     }
 
     #[test]

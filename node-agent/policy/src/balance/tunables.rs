@@ -121,18 +121,15 @@ impl Tunables {
     #[must_use]
     pub fn has_out_slot(&self, cores: f64, leaving_mib: impl Iterator<Item = f64>) -> bool {
         let slots = u32::try_from(in_slots(cores).max(self.out_slots)).unwrap_or(u32::MAX);
-        leaving_mib.map(|mem_mib| self.slot_share(mem_mib).max(OUT_SHARE_MIN)).sum::<f64>() < f64::from(slots)
+        leaving_mib.map(|mem_mib| self.slot_share(mem_mib)).sum::<f64>() < f64::from(slots)
     }
 }
 
 /// A transfer of this many seconds occupies a whole slot.
 const FULL_SLOT_S: f64 = 0.1;
 
-/// A target holds a slot until it has measured the arrival, which takes much longer than a small transfer.
-const SLOT_SHARE_MIN: f64 = 0.125;
-
-/// Home does most of the work of a migration, and frozen programs would wait for its cores.
-const OUT_SHARE_MIN: f64 = 0.25;
+/// A small migration mostly waits for its wardens to be scheduled, and its target holds the slot until it has measured the arrival.
+const SLOT_SHARE_MIN: f64 = 1.0 / 16.0;
 
 /// Large migrations that arrive at a node at the same time: a quarter of its processors, and never less than two.
 #[must_use]

@@ -35,7 +35,7 @@ impl Times {
     /// The part of a processor that it would keep busy if it never had to wait for one.
     pub(super) fn demand(self, elapsed_s: f64) -> f64 {
         // The kernel counts a wait for a core only when it is over, and not all of the time under an exhausted quota.
-        if self.is_runnable && self.sleeps <= SLEEPS_MAX {
+        if self.is_runnable && self.sleeps <= SLEEPS_MAX + self.ran / BURST_NS_MIN {
             return 1.0;
         }
         let (ran_s, waited_s) = (seconds(self.ran), seconds(self.waited));
@@ -145,8 +145,11 @@ fn float(count: u64) -> f64 {
 /// How often somebody who only computes is given a processor on a crowded machine, per CPU-second.
 const TURNS_PER_CPU_S: f64 = 1000.0;
 
-/// A runnable thread that has slept no more often than this between two measurements only computes.
+/// A runnable thread counts as computing if it has slept no more often than this between two measurements.
 const SLEEPS_MAX: u64 = 3;
+
+/// It may sleep once more for each burst of CPU time of this length.
+const BURST_NS_MIN: u64 = 2_000_000;
 
 /// Threads of a process that are looked at one by one.
 const THREADS_MAX: usize = 64;

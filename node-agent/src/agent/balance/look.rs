@@ -9,7 +9,7 @@ use policy::gossip;
 use transport::ProcessId;
 
 use super::meter::{Appetite, Subject};
-use super::{Balancer, Context, News};
+use super::{Balancer, Context, EAGER_TICK, News};
 
 impl Balancer {
     /// Lets time pass: this node measures, tells its load, and looks for a better place for one of its families.
@@ -18,7 +18,8 @@ impl Balancer {
         let looks = self.is_due_to_look(now);
         if looks {
             let jitter = 1.0 + LOOK_JITTER * (2.0 * self.random.unit() - 1.0);
-            self.next_look = now + self.tunables.tick.mul_f64(jitter);
+            let tick = if now < self.eager_until { EAGER_TICK } else { self.tunables.tick };
+            self.next_look = now + tick.mul_f64(jitter);
             if self.own_load.is_due(now) || context.programs.scanner.has_newcomers() {
                 self.measure(context);
             }

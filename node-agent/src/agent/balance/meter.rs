@@ -70,6 +70,8 @@ pub(super) struct Meter(BTreeMap<ProcessId, LastLook>);
 struct LastLook {
     at: Duration,
     counted_at: Duration,
+    /// When it was first measured here.
+    arrived: Duration,
     threads: BTreeMap<u32, Times>,
     calls: u64,
     /// There was a look before, or something was told.
@@ -138,6 +140,7 @@ impl LastLook {
         LastLook {
             at: now,
             counted_at: now,
+            arrived: now,
             threads,
             calls,
             known: subject.told.is_some(),
@@ -171,9 +174,15 @@ impl LastLook {
         if subject.calls_per_s.is_some() {
             // Away from home it waits for its calls, which says nothing of how much it would compute without that.
             demand = demand.max(self.told_demand.min(demand + calls_per_s * CALL_S_MAX));
+            // A home that is still sending its other workers answers slowly, and this node would take too many of them.
+            if now < self.arrived + SETTLES_WITHIN {
+                demand = demand.max(self.told_demand);
+            }
         }
         // A first measure is better than nothing; later ones are smoothed.
-        let weight = if self.known { 1.0 - (-elapsed_s / SMOOTHED_OVER_S).exp() } else { 1.0 };
+        // Nor is the start of a program, with its burst of calls, worth remembering.
+        let has_started = self.appetite.age_s >= STARTED_AFTER_S || subject.calls_per_s.is_some();
+        let weight = if self.known && has_started { 1.0 - (-elapsed_s / SMOOTHED_OVER_S).exp() } else { 1.0 };
         let smooth = |old: f64, new: f64| old + weight * (new - old);
         let old = self.appetite;
         self.appetite = Appetite {
@@ -193,6 +202,12 @@ const ELAPSED_MIN_S: f64 = 0.001;
 
 /// A younger process has shown nothing yet, in seconds.
 const SHOWN_AFTER_S: f64 = 0.1;
+
+/// CPU-seconds after which a program has loaded its libraries and read its input.
+const STARTED_AFTER_S: f64 = 0.1;
+
+/// For this long after its arrival a guest counts at least as much as its last node said.
+const SETTLES_WITHIN: Duration = Duration::from_secs(5);
 
 /// Time over which a load is smoothed, in seconds.
 const SMOOTHED_OVER_S: f64 = 2.0;

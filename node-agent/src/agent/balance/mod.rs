@@ -120,6 +120,8 @@ pub(super) struct Balancer {
     own_load: OwnLoad,
     entrance: Entrance,
     next_look: Duration,
+    /// Until this time polls are more frequent, because a run has just started.
+    eager_until: Duration,
     /// When there is something to do: a look, or a round of gossip.
     due: Duration,
     residents: BTreeMap<ProcessId, Resident>,
@@ -193,6 +195,7 @@ impl Balancer {
             own_load: OwnLoad::new(&options),
             entrance: Entrance::new(options, dirs),
             next_look: Duration::ZERO,
+            eager_until: Duration::ZERO,
             due: Duration::ZERO,
             residents: BTreeMap::new(),
             sharers: BTreeMap::new(),
@@ -220,6 +223,13 @@ impl Balancer {
     /// Returns whether the next [`Balancer::tick`] considers migrations.
     pub(super) fn is_due_to_look(&self, now: Duration) -> bool {
         now >= self.next_look
+    }
+
+    /// Polls more often for a moment: most programs start their workers right at the beginning.
+    pub(super) fn expect_workers(&mut self, now: Duration) {
+        self.eager_until = now + EAGER_FOR;
+        self.next_look = self.next_look.min(now + EAGER_TICK);
+        self.due = self.due.min(self.next_look);
     }
 
     /// Replaces the machine's cores and memory by what this node may use of them.
@@ -253,6 +263,10 @@ impl Balancer {
         self.residents.entry(process).or_default()
     }
 }
+
+const EAGER_FOR: Duration = Duration::from_millis(1500);
+
+const EAGER_TICK: Duration = Duration::from_millis(200);
 
 #[expect(clippy::cast_precision_loss, reason = "a load needs no more than 53 bits")]
 fn mib(bytes: u64) -> f64 {

@@ -102,8 +102,9 @@ impl Jobs {
         };
         let (started_unix_ms, ended_unix_ms) = times(job, one, task);
         let usage: Vec<&TaskUsage> = of_job(usage, job, one).collect();
-        let sum =
-            |part: fn(&TaskUsage) -> u64| usage.iter().map(|usage| part(usage)).reduce(u64::saturating_add);
+        let sum = |part: fn(&TaskUsage) -> Option<u64>| {
+            usage.iter().filter_map(|usage| part(usage)).reduce(u64::saturating_add)
+        };
         let mut seen = HashSet::new();
         let nodes = usage
             .iter()
@@ -145,7 +146,7 @@ impl Jobs {
             ended_unix_ms,
             memory_limit_bytes: job.spec.memory_limit_bytes(),
             processes: usage.iter().fold(0, |sum, usage| usage.processes.saturating_add(sum)),
-            cpu_time_ms: sum(|usage| usage.cpu_ms),
+            cpu_time_ms: sum(|usage| Some(usage.cpu_ms)),
             memory_used_bytes: sum(|usage| usage.memory_bytes),
             nodes,
         }
@@ -245,7 +246,7 @@ fn of_job<'a>(
 
 fn usage_notes(job: &Job, usage: &[&TaskUsage]) -> impl Iterator<Item = String> {
     let reserved_bytes = job.spec.memory_bytes;
-    let most_bytes = usage.iter().filter(|usage| !usage.is_over).map(|usage| usage.memory_bytes).max();
+    let most_bytes = usage.iter().filter(|usage| !usage.is_over).filter_map(|usage| usage.memory_bytes).max();
     let exceeded = most_bytes.filter(|bytes| reserved_bytes > 0 && *bytes > reserved_bytes).map(|bytes| {
         let subject = if usage.len() > 1 { "a task uses" } else { "uses" };
         format!("{subject} {}, more than the {} it reserved", proc::mib(bytes), proc::mib(reserved_bytes))

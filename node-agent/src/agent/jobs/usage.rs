@@ -58,18 +58,14 @@ impl Usage {
                 (home_ticks + self.reaped_ticks(*mark, attempt, pids.len())) * (1000 / proc::TICKS_PER_S);
             let away = Away::of(programs, pids);
             let at_home = readings().filter(|process| !away.pids.contains(&process.pid));
-            let home_bytes: u64 = at_home
-                .map(|process| {
-                    process.own_bytes().saturating_sub(programs.inspector.overcount_bytes(process.pid))
-                })
-                .sum();
+            let home_bytes: Option<u64> = at_home.map(|process| share_bytes(programs, process)).sum();
             self.tasks.push(TaskUsage {
                 task: attempt.task,
                 attempt: attempt.number,
                 is_over: attempt.is_over,
                 processes: u32::try_from(pids.len()).unwrap_or(u32::MAX),
                 cpu_ms: home_ms.saturating_add(programs.runs.get(*mark).map_or(0, |run| run.away_cpu_ms)),
-                memory_bytes: away.total_with(home_bytes),
+                memory_bytes: home_bytes.filter(|_| !away.is_partial).map(|bytes| away.total_with(bytes)),
                 nodes: nodes(programs, peers, pids),
             });
             match mobility(programs, pids, balances).filter(|_| !attempt.is_over) {
@@ -100,11 +96,23 @@ impl Usage {
     }
 }
 
+/// Returns a process's share of the memory at home, or `None` while it may be counting much of its parent's.
+fn share_bytes(programs: &Programs, process: &proc::Process) -> Option<u64> {
+    let is_fork =
+        programs.care.seen(process.parent).is_some_and(|parent| parent.process.comm == process.comm);
+    match programs.inspector.overcount_bytes(process.pid) {
+        None if is_fork && process.own_bytes() >= UNMEASURED_BYTES_MAX => None,
+        overcount => Some(process.own_bytes().saturating_sub(overcount.unwrap_or(0))),
+    }
+}
+
 /// The part of a process tree that is at guests.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Away {
     pub(super) pids: HashSet<u32>,
     bytes: u64,
+    /// A guest has not reported its part yet.
+    is_partial: bool,
     /// Memory that the processes that have returned home would share if they had never left.
     copied_bytes: u64,
 }
@@ -123,8 +131,9 @@ impl Away {
                 continue;
             }
             away.pids.extend(all());
-            let reported = programs.away.memory_bytes(&status.process, &status.at).unwrap_or(0);
-            let each = reported.saturating_sub(all().map(copied).sum()) / all().count() as u64;
+            let reported = programs.away.memory_bytes(&status.process, &status.at);
+            away.is_partial |= reported.is_none();
+            let each = reported.unwrap_or(0).saturating_sub(all().map(copied).sum()) / all().count() as u64;
             away.bytes =
                 away.bytes.saturating_add(each * all().filter(|pid| !is_of_another(pid)).count() as u64);
         }
@@ -210,6 +219,9 @@ const BUSY_LOOKS_MIN: u32 = 2;
 
 /// A younger process may not have opened yet what will hold it.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
+
+/// Below this size a forked process is counted in full until it has been inspected.
+const UNMEASURED_BYTES_MAX: u64 = 8 << 20;
 
 const COMPUTING_PERCENT: f32 = 2.0;
 

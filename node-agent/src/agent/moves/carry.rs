@@ -27,6 +27,11 @@ impl Agent {
                 self.start_move(&process, order, request.wait, Some(reply), None);
             }
             Ok(None) => {
+                // Like any move by hand, this keeps the process where the user wants it.
+                if let Some(seen) = self.programs.care.seen(request.pid).filter(|_| !request.dry_run) {
+                    let first = self.programs.own_process(self.programs.first_of(&seen.process));
+                    self.programs.pin(&first, true);
+                }
                 let at = self.programs.residence(request.pid);
                 answer(&reply, Response::AlreadyThere { at });
             }

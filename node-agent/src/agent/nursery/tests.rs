@@ -27,7 +27,7 @@ fn nursery(dir: &Path, script: &str) -> Nursery {
         reserve: Reserve::default(),
         family_memory_bytes: 1 << 30,
         obstacles: Known::default(),
-        starting: Mutex::new(()),
+        starting: Default::default(),
         births: RwLock::new(()),
     }
 }

@@ -273,8 +273,8 @@ impl Cared {
             None => (0, self.seen.as_ref().and_then(|seen| seen.rested_until)),
         };
         if self.seen.as_ref().is_some_and(|seen| seen.process.comm != process.comm) {
-            // The deputy of a program that was started away has no arguments; at home `refresh` adds them.
-            self.command_line.clone_from(&process.comm);
+            // It has executed another program, possibly while away, where `refresh` does not look.
+            self.command_line = proc::command_line(&process);
         }
         let before = self.seen.as_ref().map_or(0, |seen| seen.busy_looks);
         let busy_looks = if wants_to_run(&stat) { before.saturating_add(1) } else { 0 };

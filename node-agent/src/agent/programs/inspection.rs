@@ -103,12 +103,12 @@ impl Inspector {
         !self.unsettled.contains(&pid)
     }
 
-    /// Returns by how much [`Process::own_bytes`] overstates its share of the memory.
-    pub(in crate::agent) fn overcount_bytes(&self, pid: u32) -> u64 {
+    /// Returns by how much [`Process::own_bytes`] overstates a process's share of the memory, once it has been inspected.
+    pub(in crate::agent) fn overcount_bytes(&self, pid: u32) -> Option<u64> {
         let overcount = |findings: &Findings| {
             findings.process.own_bytes().saturating_sub(findings.memory.proportional_bytes)
         };
-        self.findings.get(&pid).map_or(0, overcount)
+        self.findings.get(&pid).map(overcount)
     }
 
     /// Returns the groups of two or more processes that share memory, each with its oldest process first.
