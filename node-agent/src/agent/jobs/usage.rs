@@ -14,6 +14,7 @@ use super::{Context, Jobs};
 use crate::agent::details::TaskUsage;
 use crate::agent::peers::Peers;
 use crate::agent::programs::Programs;
+use crate::agent::programs::care::Reading;
 use crate::agent::programs::runs::Attempt;
 
 /// The result of the last update.
@@ -54,8 +55,9 @@ impl Usage {
                 || pids.iter().filter_map(|pid| programs.care.seen(*pid)).map(|seen| &seen.process);
             let home_ticks: u64 =
                 readings().map(|process| process.cpu_ticks + process.children_cpu_ticks).sum();
-            let home_ms =
-                (home_ticks + self.reaped_ticks(*mark, attempt, pids.len())) * (1000 / proc::TICKS_PER_S);
+            let is_active = pids.iter().any(|pid| programs.care.seen(*pid).is_some_and(Reading::is_news));
+            let home_ms = (home_ticks + self.reaped_ticks(*mark, attempt, pids.len(), is_active))
+                * (1000 / proc::TICKS_PER_S);
             let away = Away::of(programs, pids);
             let at_home = readings().filter(|process| !away.pids.contains(&process.pid));
             let home_bytes: Option<u64> = at_home.map(|process| share_bytes(programs, process)).sum();
@@ -82,13 +84,12 @@ impl Usage {
         self.immobile.retain(|job, _| state.queue.job(*job).is_some_and(|job| !job.is_over()));
     }
 
-    /// Reads the job's parent when the tree has changed, and now and then for orphans that no scan has seen.
-    fn reaped_ticks(&mut self, mark: Mark, attempt: &Attempt, processes: usize) -> u64 {
+    /// Reads the job's parent when the tree has changed, and, while it is active, now and then for orphans that no scan has seen.
+    fn reaped_ticks(&mut self, mark: Mark, attempt: &Attempt, processes: usize, is_active: bool) -> u64 {
         let Some((pid, start_ticks)) = attempt.subreaper else { return 0 };
         let (count, ticks) = self.reaped.entry(mark).or_default();
-        if std::mem::replace(count, processes) != processes
-            || self.updates.wrapping_add(pid).is_multiple_of(PARENT_EVERY)
-        {
+        let is_turn = is_active && self.updates.wrapping_add(pid).is_multiple_of(PARENT_EVERY);
+        if std::mem::replace(count, processes) != processes || is_turn {
             let parent = proc::process(pid).filter(|parent| parent.start_ticks == start_ticks);
             *ticks = parent.map_or(*ticks, |parent| parent.children_cpu_ticks);
         }

@@ -141,9 +141,11 @@ impl Inspector {
 
 fn inspect(process: Process) -> Findings {
     let pid = process.pid;
-    let lasting =
-        obstacles::of(pid).unwrap_or_default().into_iter().find(|hold| !obstacles::is_passing(hold));
-    let hold = lasting.or_else(|| Some(layout::read(pid, &Side::Home).ok()?.1.first()?.to_string()));
+    let traced = (process.tracer != 0).then(|| format!("it is traced by process {}", process.tracer));
+    // `obstacles::of` would compare the process with every other one of the node.
+    let own = || obstacles::of_frozen(pid).ok()?.into_iter().next();
+    let hold =
+        traced.or_else(own).or_else(|| Some(layout::read(pid, &Side::Home).ok()?.1.first()?.to_string()));
     Findings {
         process,
         at: Instant::now(),

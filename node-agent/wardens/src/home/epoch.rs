@@ -35,7 +35,7 @@ impl HomeWarden {
 
     fn note(&mut self, record: Record) -> io::Result<()> {
         let path = self.settings.control.with_extension(EPOCH_FILE);
-        write_whole(&path, &format!("{} {}\n", record.committed.0, record.up_to.0))?;
+        write_whole(&path, format!("{} {}\n", record.committed.0, record.up_to.0))?;
         self.record = record;
         Ok(())
     }

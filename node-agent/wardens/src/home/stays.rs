@@ -17,7 +17,7 @@ pub(super) fn begin(wardens: &Path, pid: u32, what: &str) -> io::Result<()> {
     // A process that has ended needs none.
     let Some(file) = file_of(wardens, pid) else { return Ok(()) };
     let stay = Stay::after(read(&file).map(|(stay, _)| stay), since_1970());
-    write_whole(&file, &format!("{} {} {what}", stay.until.as_secs(), stay.lasts.as_secs()))
+    write_whole(&file, format!("{} {} {what}", stay.until.as_secs(), stay.lasts.as_secs()))
 }
 
 /// Why this process cannot leave yet, if its stay is not over.

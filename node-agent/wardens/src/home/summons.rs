@@ -114,7 +114,7 @@ impl HomeWarden {
         self.summons = Summons { returned_in: Some(self.residence().epoch()), ..Summons::default() };
         let command = procfs::command(self.pid).unwrap_or_default();
         let report = self.settings.control.with_extension(CAME_HOME_FILE);
-        let written = write_whole(&report, &format!("{command}\n{what}"))
+        let written = write_whole(&report, format!("{command}\n{what}"))
             .and_then(|()| stays::begin(self.wardens(), staying, &what));
         if let Err(error) = written {
             tracing::warn!(%error, "nobody will know why the program came home");
