@@ -80,7 +80,8 @@ impl Counted {
     }
 }
 
-pub(super) fn count(subject: &Subject) -> Counted {
+/// Reads the counters of a family. `last` has those of its threads at the previous measurement.
+pub(super) fn count(subject: &Subject, last: &BTreeMap<u32, Times>) -> Counted {
     let mut counted = Counted { threads: BTreeMap::new(), calls: 0, mem_mib: 0.0 };
     for pid in &subject.pids {
         let mut tids =
@@ -89,7 +90,7 @@ pub(super) fn count(subject: &Subject) -> Counted {
             tids.clear();
         }
         let known = counted.threads.len();
-        let times = tids.iter().filter_map(|tid| Some((*tid, times(*pid, *tid)?)));
+        let times = tids.iter().filter_map(|tid| Some((*tid, times(*pid, *tid, last.get(tid))?)));
         counted.threads.extend(times);
         if counted.threads.len() == known {
             // Too many threads, or a kernel that does not count waiting: the process as a whole has to do.
@@ -111,11 +112,15 @@ fn has_one_thread(pid: u32) -> bool {
     fs::metadata(format!("/proc/{pid}/task")).is_ok_and(|tasks| tasks.nlink() == 3)
 }
 
-fn times(pid: u32, tid: u32) -> Option<Times> {
+fn times(pid: u32, tid: u32, last: Option<&Times>) -> Option<Times> {
     let text = short(&format!("/proc/{pid}/task/{tid}/schedstat"))?;
     let mut numbers = text.split_whitespace().map_while(|number| number.parse().ok());
     let times =
         Times { ran: numbers.next()?, waited: numbers.next()?, turns: numbers.next()?, ..Times::default() };
+    // `status` is slow to read, and tells nothing new of a thread that has slept all the time.
+    if let Some(last) = last.filter(|last| !last.is_runnable && last.turns == times.turns) {
+        return Some(*last);
+    }
     let status = procfs::text(format!("/proc/{pid}/task/{tid}/status")).ok()?;
     let sleeps = procfs::parse_status(&status, "voluntary_ctxt_switches")?.parse().ok()?;
     Some(Times { sleeps, is_runnable: procfs::parse_status(&status, "State")?.starts_with('R'), ..times })

@@ -116,7 +116,7 @@ impl Meter {
 
 impl LastLook {
     fn first(now: Duration, subject: &Subject) -> LastLook {
-        let counted = count(subject);
+        let counted = count(subject, &BTreeMap::new());
         let lived_s = subject.lived.map_or(0.0, |lived| lived.as_secs_f64());
         let since_birth =
             (lived_s >= SHOWN_AFTER_S).then(|| counted.since(|_, _| Times::default(), 0, lived_s));
@@ -160,7 +160,7 @@ impl LastLook {
         } else {
             let since = subject.rested_until.map_or(self.counted_at, |until| until.max(self.counted_at));
             self.counted_at = now;
-            (since, count(subject))
+            (since, count(subject, &self.threads))
         };
         let elapsed_s = now.saturating_sub(since).as_secs_f64().max(ELAPSED_MIN_S);
         let before = |thread: u32, times: Times| {

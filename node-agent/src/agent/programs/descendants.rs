@@ -187,6 +187,7 @@ impl Programs {
             tracing::debug!(%error, "process {} is not managed: cannot confine it", process.pid);
             return false;
         }
+        self.families.add_deputy(process);
         self.scanner.found_at = Some(Instant::now());
         self.care.take_descendant(process, run)
     }

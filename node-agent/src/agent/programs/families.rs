@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use machine::proc::Process;
 use transport::ProcessId;
-use wardens::control::{WardenRole, WardenStatus};
+use wardens::control::{ProcessStatus, WardenRole, WardenStatus};
 
 /// Families by their warden's socket.
 #[derive(Debug, Default)]
@@ -98,6 +99,22 @@ impl Families {
         self.0.get_mut(socket).is_none_or(|family| family.splits.replace(splits) != Some(splits))
     }
 
+    /// Adds a process to the family whose home warden traces it. The warden lists a new child only when it is next asked.
+    pub(in crate::agent) fn add_deputy(&mut self, process: &Process) {
+        let Process { pid, tracer, threads, .. } = *process;
+        let mut statuses = self.0.values_mut().map(|family| &mut family.status);
+        let status =
+            statuses.find(|status| status.role == WardenRole::Home && tracer != 0 && status.pid == tracer);
+        if let Some(status) = status.filter(|status| status.processes.iter().all(|known| known.pid != pid)) {
+            status.processes.push(ProcessStatus {
+                pid,
+                local_pid: pid,
+                command: process.comm.clone(),
+                threads,
+            });
+        }
+    }
+
     /// The last word of the warden at this socket.
     pub(in crate::agent) fn status(&self, socket: &Path) -> Option<&WardenStatus> {
         self.0.get(socket).map(|family| &family.status)
@@ -168,7 +185,6 @@ mod tests {
     use transport::{Epoch, KeyHash, NodeId, ProcessId};
 
     use super::*;
-    use wardens::control::ProcessStatus;
 
     fn status(role: WardenRole, calls: u64) -> WardenStatus {
         WardenStatus {
