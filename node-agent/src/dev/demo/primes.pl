@@ -1,11 +1,12 @@
 # Reads ranges of numbers from a TCP server and counts their primes by trial division. Each result goes to the standard
 # output and to the server. When the server has no more ranges, it prints its totals.
 use strict;
-use warnings;
-use IO::Socket::INET;
 
-$| = 1;
-my $server = IO::Socket::INET->new("127.0.0.1:$ENV{PORT}") or die "cannot connect: $@\n";
+# Modules such as IO::Socket::INET take a slow machine so long to compile that workers would migrate before they have begun.
+my ($AF_INET, $SOCK_STREAM) = (2, 1);
+socket(my $server, $AF_INET, $SOCK_STREAM, 0) or die "cannot create a socket: $!\n";
+connect($server, pack 'S n C4 x8', $AF_INET, $ENV{PORT}, 127, 0, 0, 1) or die "cannot connect: $!\n";
+for my $handle ($server, \*STDOUT) { select $handle; $| = 1 }
 print $server "$$\n";
 
 my ($ranges, $total, $largest) = (0, 0, 0);
