@@ -16,6 +16,7 @@ pub(crate) fn born_away() {
     a_family_moved_by_hand_keeps_its_children(&lab);
     workers_of_a_migrated_script_spread(&lab, "exec");
     workers_of_a_migrated_script_spread(&lab, "fork");
+    a_family_that_crowds_its_guest_splits(&lab);
 }
 
 /// One worker would gain from a core of its own. The pool gains nothing on another single core, until home has other work.
@@ -98,6 +99,30 @@ fn workers_of_a_migrated_script_spread(lab: &Lab, how: &str) {
     let output = shell.finish(run);
     assert_eq!(output.lines().count(), 6, "{output}");
     assert_eq!(output, shell.run(&command));
+    shell.wait_for_empty_guests();
+}
+
+/// Two forked workers are no pool, so both are born at the launcher's guest, which has one core.
+fn a_family_that_crowds_its_guest_splits(lab: &Lab) {
+    let crowd = Crowd::start(lab, "pair-crowd");
+    let shell = Shell::new(lab, "pair");
+    shell.write("launcher", LAUNCHER);
+    let command = "perl launcher fork fork";
+    let run = shell.start(&format!("homing run -- {command}"));
+    let launcher = shell.pid("launcher");
+    until(lab, "the launcher at a guest", || guest_of(lab, launcher).is_some());
+    // The crowd keeps the launcher from returning for its own benefit before it has forked.
+    shell.write("go", "");
+    let workers = ["1", "2"].map(|name| shell.pid(name));
+    crowd.finish();
+
+    until(lab, "the workers at different nodes", || {
+        let [one, other] =
+            workers.map(|pid| process(lab, pid).filter(|process| process["state"] != "moving"));
+        one.zip(other).is_some_and(|(one, other)| one["at"] != other["at"])
+    });
+    assert!(text(lab, &["events"]).contains("2 of its processes compute at"), "{}", report(lab));
+    assert_eq!(shell.finish(run), shell.run(command));
     shell.wait_for_empty_guests();
 }
 
