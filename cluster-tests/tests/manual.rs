@@ -6,6 +6,7 @@ use std::path::Path;
 use cluster::MEMBERS_MAX;
 use cluster::queue::{ARRAY_TASKS_MAX, BYTES_MAX, BYTES_PER_UID_MAX, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX};
 use ipc_home::syscall::coverage;
+use jobs::quota::{SHARE_BYTES_MAX, SHARE_BYTES_MIN};
 use machine::config::{AGENT_PORT, WARDEN_PORTS};
 use node_agent::mover::place::{FAMILIES_MAX, THREADS_MAX};
 
@@ -30,6 +31,11 @@ fn the_limits_are_those_of_the_code() {
         format!("| what is remembered of all jobs | {} MiB, the last sixth for", BYTES_MAX >> 20),
         format!("| tasks of an array | {ARRAY_TASKS_MAX} |"),
         format!("| description of a job | {} KiB |", SPEC_BYTES_MAX >> 10),
+        format!(
+            "| a tenth of the disk, from {} MiB to {} GiB |",
+            SHARE_BYTES_MIN >> 20,
+            SHARE_BYTES_MAX >> 30
+        ),
         format!("| UDP ports: agent, wardens and relay | {AGENT_PORT}, {WARDEN_PORTS} |"),
     ] {
         assert!(

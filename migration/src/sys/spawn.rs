@@ -164,7 +164,7 @@ pub fn close_others(keep: &[RawFd]) -> Result<(), Errno> {
 }
 
 fn close_range(first: u32, last: u32) -> Result<(), Errno> {
-    // SAFETY: used only in a forked child that owns none of these descriptors as Rust values.
+    // SAFETY: used only in a forked child, or at the start of a program, where no Rust value owns these descriptors.
     check(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) }).map(drop)
 }
 

@@ -79,6 +79,12 @@ pub fn not_started(failure: &Failure) -> End {
     End::NotStarted { code, reason: reason.chars().take(REASON_CHARS_MAX).collect() }
 }
 
+/// Returns whether a file name with placeholders expands to a different name for each task of an array.
+#[must_use]
+pub fn differs_by_task(path: &[u8]) -> bool {
+    fill(path, TaskId { job: 0, index: 0 }) != fill(path, TaskId { job: 0, index: 1 })
+}
+
 /// Puts the job's number for `%j` and the index for `%a`, as Slurm does.
 fn fill(path: &[u8], task: TaskId) -> Bytes {
     let mut filled = Vec::with_capacity(path.len());

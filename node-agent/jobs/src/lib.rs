@@ -15,6 +15,7 @@ pub mod limits;
 pub mod output;
 pub mod parent;
 pub mod program;
+pub mod quota;
 pub mod record;
 pub mod room;
 pub mod share;

@@ -1,13 +1,20 @@
 //! The output of a job, as its parent keeps it: files of fixed length, of which the oldest go first.
 //!
 //! A byte is named by its number since the job's start, so that whoever reads on is not misled when old files go.
+//! The agent can discard output while the parent writes. It then records the number of the first byte that
+//! is still valid, in a symbolic link, which needs no block of a full disk.
 
+use std::fmt::Display;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+
+mod segment;
+
+pub(crate) use segment::Segment;
 
 /// Which output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -22,12 +29,21 @@ impl Stream {
     /// Both.
     pub const ALL: [Stream; 2] = [Stream::Out, Stream::Err];
 
-    fn file(self, dir: &Path, number: u64) -> PathBuf {
+    fn file(self, dir: &Path, extension: impl Display) -> PathBuf {
         let name = match self {
             Stream::Out => "stdout",
             Stream::Err => "stderr",
         };
-        dir.join(format!("{name}.{number}"))
+        dir.join(format!("{name}.{extension}"))
+    }
+
+    /// Returns the number of the first byte that was not discarded.
+    fn first_kept(self, dir: &Path) -> io::Result<u64> {
+        match fs::read_link(self.file(dir, FIRST_KEPT)) {
+            Ok(number) => number.to_string_lossy().parse().map_err(io::Error::other),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+            Err(error) => Err(error),
+        }
     }
 }
 
@@ -123,6 +139,19 @@ pub struct Piece {
 /// # Errors
 /// When a file cannot be read.
 pub fn read(dir: &Path, stream: Stream, offset: u64) -> io::Result<Piece> {
+    loop {
+        let first = stream.first_kept(dir)?;
+        match read_files(dir, stream, offset.max(first)) {
+            // Bytes that were discarded meanwhile have read as zeros.
+            _ if stream.first_kept(dir)? != first => {}
+            // The parent has removed its oldest file since the files were listed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            read => return read.map(|piece| Piece { offset: piece.offset.max(first), ..piece }),
+        }
+    }
+}
+
+fn read_files(dir: &Path, stream: Stream, offset: u64) -> io::Result<Piece> {
     let wanted = offset / FILE_BYTES;
     let numbers = numbers(dir, stream);
     let Some(number) = numbers.iter().copied().find(|number| *number >= wanted) else {
@@ -150,6 +179,9 @@ fn numbers(dir: &Path, stream: Stream) -> Vec<u64> {
     numbers.sort_unstable();
     numbers
 }
+
+/// Extension of the link that holds the number of the first valid byte.
+const FIRST_KEPT: &str = "first";
 
 /// The length of one file.
 pub const FILE_BYTES: u64 = 8 << 20;
@@ -205,6 +237,25 @@ mod tests {
         assert_eq!(read(dir.path(), Stream::Err, 0).unwrap(), Piece::default());
         let end = expected.len() as u64;
         assert_eq!(read(dir.path(), Stream::Out, u64::MAX).unwrap(), Piece { offset: end, bytes: vec![] });
+    }
+
+    #[test]
+    fn output_is_discarded_while_it_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut keeper = Keeper::new(dir.path(), Stream::Out);
+        let mut end = 0;
+        // In the middle of a file, at its end, and across two files.
+        for length in [100_001, FILE_BYTES - 100_005, FILE_BYTES + 50_000] {
+            keeper.keep(&vec![b'x'; usize::try_from(length).unwrap()]);
+            end += length;
+            let freed: u64 = Segment::all(dir.path()).iter().map(|segment| segment.discard().unwrap()).sum();
+            assert!(freed >= length - 8192, "{freed} of {length}");
+            assert_eq!(whole(dir.path(), 0), (end, vec![]));
+            assert_eq!(whole(dir.path(), u64::MAX), (end, vec![]));
+            keeper.keep(b"more");
+            assert_eq!(whole(dir.path(), 0), (end, b"more".to_vec()));
+            end += 4;
+        }
     }
 
     #[test]

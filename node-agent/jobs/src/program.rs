@@ -4,7 +4,6 @@
 //! output and then says go. The socket closes when the program begins; before that, what goes wrong is said on it.
 
 use std::ffi::OsStr;
-use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -16,7 +15,7 @@ use cluster::queue::End;
 use machine::exit::{ExitCode, Failure};
 use machine::mark::Mark;
 use machine::proc;
-use migration::sys::fds;
+use migration::sys::{fds, spawn};
 use rustix::fs::Mode;
 use transport::wire;
 
@@ -24,6 +23,8 @@ use crate::launch::{Launch, not_started};
 use crate::limits;
 use crate::record::Record;
 use crate::start::cannot_run;
+
+mod streams;
 
 /// What the parent says with a descriptor: this is standard output.
 pub(super) const OUT: &[u8] = b"out";
@@ -34,10 +35,16 @@ pub(super) const ERR: &[u8] = b"err";
 /// Begin.
 pub(super) const GO: &[u8] = b"go";
 
-/// Becomes the program; ends only if that fails, and has told the parent then.
+/// Becomes the program; returns only if that fails, after reporting it to the parent. It must be called before the process
+/// opens any descriptor.
 pub fn main(dir: &Path) -> ExitCode {
+    // Whatever started the parent may have left descriptors of root open.
+    let closed = spawn::close_others(&[0, 1, 2]);
     let Ok(parent) = io::stdin().as_fd().try_clone_to_owned() else { return ExitCode::NotStarted };
-    let failure = begin(dir, &parent);
+    let failure = match closed {
+        Ok(()) => begin(dir, &parent),
+        Err(error) => Failure::new(ExitCode::NotStarted, "cannot close inherited descriptors", error),
+    };
     let end = not_started(&failure);
     let mut bytes = Vec::new();
     if wire::encode(&end, &mut bytes).is_ok() {
@@ -80,36 +87,9 @@ fn prepare(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
     become_owner(&launch)
         .map_err(failed(&format!("cannot become uid {}, gid {}", launch.owner.uid, launch.owner.gid)))?;
     // From here on with the owner's rights alone.
-    let at = |path: &[u8]| Path::new(OsStr::from_bytes(path)).to_owned();
-    let named = |what: &str, path: &[u8]| failed(&format!("cannot {what} {}", at(path).display()));
-    std::env::set_current_dir(at(&launch.setting.dir)).map_err(named("enter", &launch.setting.dir))?;
-    let stdin = launch.setting.stdin.as_deref().unwrap_or(b"/dev/null");
-    let input = File::open(at(stdin)).map_err(named("read", stdin))?;
-    let file = |path: &Option<Vec<u8>>, kept: OwnedFd| match path {
-        None => Ok(kept),
-        Some(path) => {
-            let mut options = OpenOptions::new();
-            let opened = options.write(true).create(true).truncate(true).open(at(path));
-            opened.map(OwnedFd::from).map_err(named("write", path))
-        }
-    };
-    let out = match (&launch.setting.stdout, &launch.setting.stderr) {
-        // As `>FILE 2>&1` does it.
-        (Some(one), Some(other)) if one == other => {
-            let both = file(&launch.setting.stdout, out)?;
-            rustix::stdio::dup2_stderr(&both)
-                .map_err(|error| failed("cannot set standard error")(error.into()))?;
-            both
-        }
-        (one, other) => {
-            let err = file(other, err)?;
-            rustix::stdio::dup2_stderr(&err)
-                .map_err(|error| failed("cannot set standard error")(error.into()))?;
-            file(one, out)?
-        }
-    };
-    rustix::stdio::dup2_stdout(&out).map_err(|error| failed("cannot set standard output")(error.into()))?;
-    rustix::stdio::dup2_stdin(&input).map_err(|error| failed("cannot set standard input")(error.into()))?;
+    let dir = Path::new(OsStr::from_bytes(&launch.setting.dir));
+    std::env::set_current_dir(dir).map_err(failed(&format!("cannot enter {}", dir.display())))?;
+    streams::redirect(&launch.setting, launch.attempt, &out, &err)?;
     Ok(launch)
 }
 

@@ -10,6 +10,7 @@
 //! | `unwanted` | the agent, before it ends the program | nothing of it shall be left; empty, or the end to record |
 //! | `status` | the parent; the agent for a dead parent | how it ended |
 //! | `stdout.N`, `stderr.N` | the parent | [output](super::output) |
+//! | `stdout.first`, `stderr.first` | the agent, for the [quota](super::quota) | where the valid output begins |
 //!
 //! Room for `program` and `status` is taken before anything is started, so that a disk that fills up loses neither.
 
@@ -166,7 +167,11 @@ impl Record {
     /// # Errors
     /// When the disk does not let go.
     pub fn remove(&self) -> io::Result<()> {
-        remove(&self.dir)
+        // Renamed first, so that no reader finds a part of the output and takes it for all of it.
+        let old = self.dir.with_added_extension("old");
+        remove(&old)?;
+        // If that fails, as on a full disk, the record is removed in place.
+        remove(if fs::rename(&self.dir, &old).is_ok() { &old } else { &self.dir })
     }
 
     /// How the attempt is.

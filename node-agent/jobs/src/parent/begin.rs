@@ -2,10 +2,11 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::fchown;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use cluster::queue::End;
+use cluster::queue::{End, Owner};
 use machine::exit::{ExitCode, Failure};
 use machine::proc::{self, Process};
 use migration::sys::{fds, readiness};
@@ -62,8 +63,8 @@ async fn begin(
     let process = proc::process(pid).ok_or_else(gone).map_err(failed("the program's process is gone"))?;
     let (subreaper, owner) = (Some((parent.pid, parent.start_ticks)), Some(launch.owner.uid));
     let started = Started { subreaper, owner, ..Started::of(&process) };
-    let (out, out_end) = pipe().map_err(failed("cannot make a pipe for its output"))?;
-    let (err, err_end) = pipe().map_err(failed("cannot make a pipe for its output"))?;
+    let (out, out_end) = pipe(&launch.owner).map_err(failed("cannot make a pipe for its output"))?;
+    let (err, err_end) = pipe(&launch.owner).map_err(failed("cannot make a pipe for its output"))?;
     record.write_started(lock, &started).map_err(failed("cannot write down what is started"))?;
     let say = |word: &[u8], fd: Option<&OwnedFd>| {
         fds::send(socket.as_fd(), word, fd.map(AsFd::as_fd)).map_err(io::Error::from)
@@ -100,8 +101,10 @@ async fn hear(socket: OwnedFd) -> io::Result<Option<End>> {
     Ok((length > 0).then(|| program::understand(&bytes[..length])))
 }
 
-fn pipe() -> io::Result<(Receiver, OwnedFd)> {
+/// Creates a pipe that belongs to `owner`, because opening `/dev/stdout` checks the permissions of the pipe.
+fn pipe(owner: &Owner) -> io::Result<(Receiver, OwnedFd)> {
     let (reader, writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
+    fchown(&writer, Some(owner.uid), Some(owner.gid))?;
     Ok((Receiver::from_owned_fd(reader)?, writer))
 }
 

@@ -11,8 +11,8 @@ use super::{Context, Jobs};
 use crate::agent::access::Caller;
 use crate::agent::details::MANAGES_TREES;
 use crate::api::jobs::NewJob;
-use jobs::room;
 use jobs::share::OnTheirWay;
+use jobs::{launch, room};
 use machine::proc::unix_ms;
 
 impl Jobs {
@@ -38,6 +38,13 @@ impl Jobs {
             }
         }
         spec.check().map_err(|why| cannot_submit(ExitCode::Usage, why))?;
+        // The check of the queue takes `%%a` for an index. It is replicated, so all releases must keep it the same.
+        let files = [&spec.setting.stdout, &spec.setting.stderr];
+        if spec.array.is_some() && !files.into_iter().flatten().all(|path| launch::differs_by_task(path)) {
+            let why =
+                "the tasks of an array would overwrite each other's output, since %% stands for a plain %";
+            return Err(cannot_submit(ExitCode::Usage, why).next("put %a into the file's name"));
+        }
         let rooms = self.rooms(context, &self.agreed());
         if usual_home && let Some(here) = rooms.first() {
             spec.home = room::usual_home(&spec, here);

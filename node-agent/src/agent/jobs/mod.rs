@@ -20,12 +20,13 @@ use std::sync::Arc;
 
 use cluster::queue::{Job, TaskId};
 use cluster::{Handle, State as ClusterState};
+use jobs::quota::Quota;
 use jobs::record::{Record, Started};
 use jobs::share::OnTheirWay;
 use jobs::step::{Agreed, Step, next};
 use jobs::tend::{Obstacle, Tending};
 use machine::{group, losses};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 
 use super::peers::{self, Peers};
 use super::programs::Programs;
@@ -76,6 +77,7 @@ pub(super) struct Jobs {
     on_their_way: OnTheirWay,
     pub(super) usage: Usage,
     enforcer: Enforcer,
+    quota: Arc<Mutex<Quota>>,
 }
 
 /// What is looked at of the rest of the agent.
@@ -131,6 +133,7 @@ impl Jobs {
             on_their_way: OnTheirWay::default(),
             usage: Usage::default(),
             enforcer: Enforcer::default(),
+            quota: Arc::new(Mutex::new(Quota::new(options.dirs.jobs()))),
         }
     }
 }
@@ -173,6 +176,7 @@ impl Jobs {
         self.look_at_quiet(quiet);
         self.tend(context);
         group::sweep(&self.wardens);
+        self.enforce_quota(turn == 0);
         if turn == 0 {
             losses::sweep(&self.wardens);
             self.forget_records();
@@ -265,17 +269,19 @@ impl Jobs {
         }
     }
 
-    /// Removes the records of jobs that the cluster has forgotten, and of attempts that others have followed; the last
-    /// one before the present one is kept for whoever reads its output.
+    /// Keeps the records of each user within the share, unless the last pass is still at work.
+    fn enforce_quota(&self, must_scan: bool) {
+        let Ok(mut quota) = Arc::clone(&self.quota).try_lock_owned() else { return };
+        let agreed = self.agreed();
+        tokio::task::spawn_blocking(move || quota.enforce(&agreed.queue, must_scan));
+    }
+
+    /// Removes the records of jobs that the cluster has forgotten.
     fn forget_records(&self) {
         let (dir, agreed) = (self.dir.clone(), self.agreed());
         tokio::task::spawn_blocking(move || {
-            let is_needless = |(task, record): &(TaskId, Record)| match agreed.queue.job(task.job) {
-                None => agreed.queue.has_given(task.job),
-                Some(job) => {
-                    let now = job.touched(task.index).map_or(0, |task| task.attempt);
-                    record.attempt().is_some_and(|attempt| attempt.saturating_add(1) < now)
-                }
+            let is_needless = |(task, _): &(TaskId, Record)| {
+                agreed.queue.job(task.job).is_none() && agreed.queue.has_given(task.job)
             };
             for (_, record) in Record::all(&dir).into_iter().filter(is_needless) {
                 if let Err(error) = record.remove() {

@@ -66,6 +66,8 @@ impl Jobs {
         let what = format!("cannot read the output of {}", job.label(id.index));
         let Attempt { number: attempt, home, is_over: over, is_followed } =
             Attempt::of(job, id.index, attempt);
+        let missing = Failure::new(ExitCode::NotFound, format!("{what}, attempt {attempt}"), NOT_KEPT)
+            .next("to keep all output of a job, submit it with --stdout FILE and --stderr FILE");
         let path = match wanted.stream {
             Stream::Out => &job.spec.setting.stdout,
             Stream::Err => &job.spec.setting.stderr,
@@ -89,8 +91,9 @@ impl Jobs {
         if home == self.me.id {
             let record = Record::of(&self.dir, id, attempt);
             tokio::task::spawn_blocking(move || {
-                let read = read(&record, wanted);
-                respond(&reply, read.map(complete).map_err(|why| Failure::new(ExitCode::Failed, what, why)));
+                let failure =
+                    |why| if why == NOT_KEPT { missing } else { Failure::new(ExitCode::Failed, what, why) };
+                respond(&reply, read(&record, wanted).map(complete).map_err(failure));
             });
             return;
         }
@@ -112,6 +115,7 @@ impl Jobs {
                 Err(refusal) => Err(unreachable(refusal.reason().text)),
                 Ok(connection) => match peers::ask(&connection, &request).await {
                     Ok(PeerResponse::Output(Ok(read))) => Ok(complete(read)),
+                    Ok(PeerResponse::Output(Err(why))) if why == NOT_KEPT => Err(missing),
                     Ok(PeerResponse::Output(Err(why))) => Err(unreachable(why)),
                     Ok(_) => Err(unreachable("it answered something else than was asked".into())),
                     Err(refusal) => Err(unreachable(refusal.reason().text)),
@@ -247,5 +251,13 @@ fn read(record: &Record, wanted: Wanted) -> Result<(Piece, u64), String> {
     };
     let piece =
         output::read(record.dir(), wanted.stream, wanted.offset).map_err(|error| error.to_string())?;
+    // Checked last, because a record that was removed meanwhile reads as output that has ended.
+    if piece.bytes.is_empty() && !record.dir().exists() {
+        return Err(NOT_KEPT.into());
+    }
     Ok((piece, dropped_bytes))
 }
+
+/// The answer for an attempt that has no record here. Peers compare this text, so it must not change.
+const NOT_KEPT: &str =
+    "it was removed to make room for its owner's newer output, or is at an earlier home of the job";

@@ -81,8 +81,9 @@ fn describe(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
         restart: args.restart.unwrap_or(plain.restart),
         setting: Setting {
             stdin: path(args.stdin),
-            stdout: path(args.stdout),
-            stderr: path(args.stderr),
+            // These two name the output that homing keeps, which `logs` reads only if the job has no file for it.
+            stdout: path(args.stdout.filter(|path| path != Path::new("/dev/stdout"))),
+            stderr: path(args.stderr.filter(|path| path != Path::new("/dev/stderr"))),
             env: environment(args.env_all, of_file, &args.env)?,
             umask: own_umask(),
             ..plain.setting

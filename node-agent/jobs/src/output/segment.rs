@@ -1,0 +1,61 @@
+//! Discards a file of output, possibly while the job's parent writes to it.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use rustix::fs::{FallocateFlags, fallocate};
+
+use super::{FILE_BYTES, FIRST_KEPT, Stream, numbers};
+
+/// One file of an attempt's output.
+#[derive(Debug)]
+pub(crate) struct Segment {
+    dir: PathBuf,
+    stream: Stream,
+    number: u64,
+    pub(crate) modified: SystemTime,
+}
+
+impl Segment {
+    /// Lists the files in the record `dir`, those of each stream in order.
+    pub(crate) fn all(dir: &Path) -> Vec<Segment> {
+        let of_stream = |stream: Stream| {
+            numbers(dir, stream).into_iter().filter_map(move |number| {
+                let modified = stream.file(dir, number).metadata().ok()?.modified().ok()?;
+                Some(Segment { dir: dir.to_owned(), stream, number, modified })
+            })
+        };
+        Stream::ALL.into_iter().flat_map(of_stream).collect()
+    }
+
+    /// Discards what the file holds now. Returns the disk space that this frees.
+    pub(crate) fn discard(&self) -> io::Result<u64> {
+        let path = self.stream.file(&self.dir, self.number);
+        let file = File::options().write(true).open(&path)?;
+        let before = file.metadata()?;
+        let end = self.number * FILE_BYTES + before.len();
+        if end > self.stream.first_kept(&self.dir)? {
+            self.set_first_kept(end)?;
+        }
+        if before.len() >= FILE_BYTES {
+            fs::remove_file(path)?;
+            return Ok(before.blocks() * 512);
+        }
+        // The parent has this file open: removing it would free nothing, and lose what is written later.
+        if before.len() > 0 {
+            fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, before.len())?;
+        }
+        Ok(before.blocks().saturating_sub(file.metadata()?.blocks()) * 512)
+    }
+
+    fn set_first_kept(&self, offset: u64) -> io::Result<()> {
+        let new = self.stream.file(&self.dir, "new");
+        // An agent that was killed may have left it.
+        let _ = fs::remove_file(&new);
+        symlink(offset.to_string(), &new)?;
+        fs::rename(new, self.stream.file(&self.dir, FIRST_KEPT))
+    }
+}

@@ -1,0 +1,170 @@
+//! Limits the disk space that the [records](crate::record) of each user's jobs take at one node, their output included.
+//!
+//! A user who exceeds the share loses the oldest data first: the whole record of a finished attempt, or a file of output of
+//! one that still runs.
+
+use std::collections::HashMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+use std::{fs, io, mem};
+
+use cluster::queue::Queue;
+
+use crate::output::Segment;
+use crate::record::Record;
+use crate::tree;
+
+/// Enforces the shares for one directory of records.
+#[derive(Debug)]
+pub struct Quota {
+    dir: PathBuf,
+    /// Finished records never change, so each is measured once.
+    finished: HashMap<PathBuf, Size>,
+    free_bytes: u64,
+    /// By how much the disk has filled since the last scan.
+    grown_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Size {
+    bytes: u64,
+    modified: SystemTime,
+}
+
+/// The records of one user.
+#[derive(Debug, Default)]
+struct Account {
+    bytes: u64,
+    finished: Vec<(Record, Size)>,
+    running: Vec<Record>,
+}
+
+/// Something that can be removed to make room.
+enum Victim {
+    Record(Record, u64),
+    Segment(Segment),
+}
+
+impl Quota {
+    /// Creates the quota for the records in `dir`.
+    #[must_use]
+    pub fn new(dir: PathBuf) -> Quota {
+        Quota { dir, finished: HashMap::new(), free_bytes: 0, grown_bytes: 0 }
+    }
+
+    /// Brings every user within the share. Unless `must_scan`, it reads the records only if the disk has filled noticeably,
+    /// so it is cheap to call often. It blocks on the disk.
+    pub fn enforce(&mut self, queue: &Queue, must_scan: bool) {
+        let Ok(disk) = rustix::fs::statvfs(&self.dir) else { return };
+        let share = share(disk.f_blocks.saturating_mul(disk.f_frsize));
+        let free_bytes = disk.f_bfree.saturating_mul(disk.f_frsize);
+        self.grown_bytes += mem::replace(&mut self.free_bytes, free_bytes).saturating_sub(free_bytes);
+        if !must_scan && self.grown_bytes < share / SCANS_PER_SHARE {
+            return;
+        }
+        self.grown_bytes = 0;
+        for (uid, account) in self.scan(queue).into_iter().filter(|(_, account)| account.bytes > share) {
+            tracing::info!(
+                "the jobs of uid {uid} keep more than {} MiB: removing the oldest output",
+                share >> 20
+            );
+            // What is written into the freed space counts as growth.
+            self.free_bytes = self.free_bytes.saturating_add(account.reduce_to(share));
+        }
+    }
+
+    fn scan(&mut self, queue: &Queue) -> HashMap<u32, Account> {
+        let mut accounts: HashMap<u32, Account> = HashMap::new();
+        let known = mem::take(&mut self.finished);
+        for (task, record) in Record::all(&self.dir) {
+            let (Some(job), Some(attempt)) = (queue.job(task.job), record.attempt()) else { continue };
+            // Until the queue has committed its end, only the record knows what became of an attempt.
+            let is_over = job.end_of(task.index).is_some()
+                || job.touched(task.index).is_some_and(|task| attempt < task.attempt);
+            let cached = known.get(record.dir()).copied();
+            let is_finished = cached.is_some() || (is_over && has_no_process(&record));
+            let size = cached.unwrap_or_else(|| measure(record.dir()));
+            let account = accounts.entry(job.owner.uid).or_default();
+            account.bytes += size.bytes;
+            if is_finished {
+                self.finished.insert(record.dir().to_owned(), size);
+                account.finished.push((record, size));
+            } else {
+                account.running.push(record);
+            }
+        }
+        accounts
+    }
+}
+
+impl Account {
+    /// Removes the oldest data until at most `share` bytes are left. Returns the number of bytes freed.
+    fn reduce_to(self, share: u64) -> u64 {
+        let records = self
+            .finished
+            .into_iter()
+            .map(|(record, size)| (size.modified, Victim::Record(record, size.bytes)));
+        let segments = self.running.iter().flat_map(|record| Segment::all(record.dir()));
+        let mut victims: Vec<_> =
+            records.chain(segments.map(|segment| (segment.modified, Victim::Segment(segment)))).collect();
+        // The sort is stable, so the files of a stream stay in order if their times are equal.
+        victims.sort_by_key(|(modified, _)| *modified);
+        let mut freed = 0;
+        for (_, victim) in victims {
+            if self.bytes.saturating_sub(freed) <= share {
+                break;
+            }
+            match victim.remove() {
+                Ok(bytes) => freed += bytes,
+                // The parent has freed an unknown amount itself; the next scan finds out.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => tracing::warn!("cannot remove old output of a job: {error}"),
+            }
+        }
+        freed
+    }
+}
+
+impl Victim {
+    fn remove(self) -> io::Result<u64> {
+        match self {
+            Victim::Record(record, bytes) => record.remove().map(|()| bytes),
+            Victim::Segment(segment) => segment.discard(),
+        }
+    }
+}
+
+/// Returns whether nothing of an attempt runs. Processes that it has left still write output, and `cancel` finds them
+/// through the record.
+fn has_no_process(record: &Record) -> bool {
+    let has_leftovers = || {
+        record.status().ok().flatten().is_some_and(|status| status.has_leftovers)
+            && record.started().ok().flatten().is_some_and(|started| tree::exists(&started))
+    };
+    let has_parent = matches!(record.lock(), Ok(None));
+    !has_parent && !has_leftovers()
+}
+
+fn measure(dir: &Path) -> Size {
+    let files = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.metadata());
+    let empty = Size { bytes: 0, modified: SystemTime::UNIX_EPOCH };
+    files.chain([dir.metadata()]).flatten().fold(empty, |size, file| Size {
+        bytes: size.bytes + file.blocks() * 512,
+        modified: file.modified().map_or(size.modified, |modified| modified.max(size.modified)),
+    })
+}
+
+/// Returns the share of each user on a disk of this size.
+fn share(disk_bytes: u64) -> u64 {
+    (disk_bytes / 10).clamp(SHARE_BYTES_MIN, SHARE_BYTES_MAX)
+}
+
+/// The smallest share. It holds all that is kept of one task.
+pub const SHARE_BYTES_MIN: u64 = 100 << 20;
+
+/// The largest share. It holds the records of the largest array, if its tasks write little.
+pub const SHARE_BYTES_MAX: u64 = 4 << 30;
+
+/// The records are scanned this many times while the disk fills by one share.
+const SCANS_PER_SHARE: u64 = 16;
