@@ -180,6 +180,8 @@ pub enum Response {
     Registered {
         /// The mark that the process must apply to itself.
         mark: Mark,
+        /// Why the process is not managed, if it is not.
+        unmanaged: Option<String>,
     },
     /// To `Move`, while it is under way.
     Progress {

@@ -14,6 +14,7 @@
 
 mod app;
 pub mod draw;
+pub mod escape;
 mod event;
 mod keys;
 pub mod model;

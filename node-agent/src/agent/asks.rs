@@ -192,10 +192,9 @@ impl Agent {
         };
         let process = self.find(pid, caller)?;
         self.balancer.expect_workers(self.started.elapsed());
-        let mark = self.programs.start_run(&process, is_alone);
-        Ok(Response::Registered {
-            mark: mark.map_err(|error| Failure::new(ExitCode::NotStarted, what, error))?,
-        })
+        let started = self.programs.start_run(&process, is_alone);
+        let (mark, limit) = started.map_err(|error| Failure::new(ExitCode::NotStarted, what, error))?;
+        Ok(Response::Registered { mark, unmanaged: limit.map(|limit| limit.to_string()) })
     }
 
     /// Pins or unpins the run of a process.
@@ -206,7 +205,16 @@ impl Agent {
             // Nobody else moves by itself.
             self.programs.care.take(&process);
         }
-        self.programs.pin_run(&self.programs.own_process(first), stays);
+        let family = self.programs.own_process(first);
+        if self.programs.cared_of(&family).is_empty()
+            && let Some(limit) = self.programs.care.reached_limit(process.uids[0])
+        {
+            let what =
+                format!("cannot {} {pid} at {}", if stays { "pin" } else { "unpin" }, self.node.me.name);
+            let next = "it is not managed, so it does not migrate by load; try again when other processes have ended";
+            return Err(Failure::new(ExitCode::Refused, what, limit).next(next));
+        }
+        self.programs.pin_run(&family, stays);
         self.update_splitting();
         Ok(Response::Pinned { at: self.programs.residence(pid) })
     }

@@ -48,7 +48,8 @@ pub(super) fn init(common: &Common, args: InitArgs) -> Result<(), Failure> {
     talk(common, &format!("cluster {} made; this node: {} ({told})", node.cluster, node.name));
     reach.others(told).into_iter().for_each(|line| talk(common, &line));
     talk(common, &doctor::summary(&examine(&doctor::place(common)?)));
-    talk(common, "start its agent:\n  homing agent");
+    talk(common, "start its agent:");
+    talk(common, "  homing agent");
     let ttl = table::duration(args.ttl);
     talk(common, &format!("add a machine (one use, {ttl}); run there:"));
     print(&join_line(&told.to_string(), &token.to_string()))
@@ -87,7 +88,8 @@ pub(super) async fn join(common: &Common, args: JoinArgs) -> Result<(), Failure>
 
     talk(common, &format!("joined {} as {} ({told}); {nodes} nodes", node.cluster, node.name));
     reach.others(told).into_iter().for_each(|line| talk(common, &line));
-    talk(common, "start its agent:\n  homing agent");
+    talk(common, "start its agent:");
+    talk(common, "  homing agent");
     Ok(())
 }
 
@@ -156,15 +158,17 @@ pub(super) async fn raft_status(common: &Common, json: bool) -> Result<(), Failu
     }
 }
 
-fn raft_table(report: &RaftReport, colourful: bool) -> String {
+fn raft_table(report: &RaftReport, colourful: bool) -> table::Rendered {
     let Some(status) = &report.status else {
         let servers = report.servers.values().cloned().collect::<Vec<_>>().join(", ");
         let applied = report.applied;
-        return format!("this node is no server; the servers are {servers}; agreed up to entry {applied}\n");
+        let heading =
+            format!("this node is no server; the servers are {servers}; agreed up to entry {applied}");
+        return table::Rendered::default().below(&heading);
     };
     let name = |id: &u64| report.servers.get(id).cloned().unwrap_or_else(|| format!("{id:016x}"));
     let leader = if status.leader == 0 { "nobody".into() } else { name(&status.leader) };
-    let mut text = format!("term {}, led by {leader}, agreed up to entry {}\n", status.term, status.commit);
+    let heading = format!("term {}, led by {leader}, agreed up to entry {}", status.term, status.commit);
     let mut table = Table::new(RAFT_COLUMNS);
     for id in status.conf.voters.iter().chain(&status.conf.learners) {
         let votes = if status.conf.voters.contains(id) { "votes" } else { "follows" };
@@ -172,8 +176,7 @@ fn raft_table(report: &RaftReport, colourful: bool) -> String {
         let entry = status.matched.get(id).map_or("-".into(), u64::to_string);
         table.row(vec![name(id), votes.into(), heard.into(), entry]);
     }
-    text.push_str(&table.render(colourful));
-    text
+    table.render(colourful).below(&heading)
 }
 
 fn require_new(common: &Common, what: &str) -> Result<(), Failure> {
@@ -261,7 +264,7 @@ fn join_line(addr: &str, token: &str) -> String {
     format!("homing join {addr} {token}\n")
 }
 
-fn token_table(tokens: &[TokenInfo], colourful: bool) -> String {
+fn token_table(tokens: &[TokenInfo], colourful: bool) -> table::Rendered {
     let now = unix_ms() / 1000;
     let mut table = Table::new(TOKEN_COLUMNS);
     for token in tokens {

@@ -246,7 +246,7 @@ fn demo_line(progress: &Progress) -> String {
                 "a shell script starts {workers} workers at n1; each has a TCP connection and writes to a pipe"
             )
         }
-        Progress::Event(event) => table::harmless(&event.text),
+        Progress::Event(event) => tui::escape::line(&event.text),
         Progress::Status { placement, results } => {
             let nodes: Vec<String> =
                 placement.iter().map(|(node, count)| format!("{count} at {node}")).collect();

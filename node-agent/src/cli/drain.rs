@@ -6,7 +6,7 @@ use machine::exit::{ExitCode, Failure};
 use tui::model::{Closed, NodeState, View};
 
 use super::args::{Common, DrainArgs};
-use super::{connect, print, show, table, talk};
+use super::{connect, print, show, talk};
 use crate::api::client::unexpected;
 use crate::api::{MoveRequest, Request, Response, Target};
 
@@ -35,7 +35,7 @@ pub(super) async fn drain(common: &Common, args: &DrainArgs) -> Result<(), Failu
         empty_since =
             (knows && guests(&view, &args.node) == 0).then(|| empty_since.unwrap_or_else(Instant::now));
         if empty_since.is_some_and(|since| since.elapsed() > settled(&view)) {
-            talk(common, &emptied(&view, &args.node));
+            emptied(&view, &args.node).lines().for_each(|line| talk(common, line));
             return Ok(());
         }
         tokio::time::sleep(LOOK_EVERY).await;
@@ -132,7 +132,7 @@ fn emptied(view: &View, node: &str) -> String {
         .processes
         .iter()
         .filter(|process| process.home == node)
-        .map(|process| format!("\n  {} {}", process.pid, table::harmless(&process.command)))
+        .map(|process| format!("\n  {} {}", process.pid, tui::escape::line(&process.command)))
         .collect();
     match own.len() {
         0 => format!("{node} is empty"),

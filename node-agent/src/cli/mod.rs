@@ -2,7 +2,6 @@
 //! standard error.
 
 use std::ffi::OsString;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process;
 use std::time::Duration;
@@ -64,8 +63,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> process::ExitCode {
     match dispatch(cli) {
         Ok(()) => ExitCode::Done.into(),
         Err(failure) => {
-            // With standard error gone there is nobody to tell.
-            let _ = writeln!(std::io::stderr(), "homing: {failure}");
+            output::print_failure(&failure);
             failure.code.into()
         }
     }
@@ -78,8 +76,7 @@ fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
         Verb::Leave(args) => wait(&common, cluster::leave(&common, args.force)),
         Verb::Agent(args) => serve(&common, args),
         Verb::Run(args) => {
-            let socket = common.agent_socket();
-            let registered = wait(&common, async { run::register(&socket, &args).await });
+            let registered = wait(&common, run::register(&common, &args));
             registered.map_err(|failure| Failure { code: ExitCode::NotStarted, ..failure })?;
             Err(::jobs::start::become_program(&args.command, args.cpu_baseline))
         }
@@ -134,6 +131,9 @@ fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
 }
 
 fn serve(common: &Common, args: AgentArgs) -> Result<(), Failure> {
+    hardening::close_inherited().map_err(|error| {
+        Failure::new(ExitCode::Failed, "the agent cannot close inherited descriptors", error)
+    })?;
     start_logging(common.verbose, common.quiet);
     hurry::go_first();
     hardening::of_agent()

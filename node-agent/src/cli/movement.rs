@@ -4,6 +4,7 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
+use tui::escape;
 use wardens::control::MoveReport;
 
 use super::args::{Common, MoveArgs, WhyArgs};
@@ -94,7 +95,7 @@ pub(super) async fn why(common: &Common, args: &WhyArgs) -> Result<(), Failure> 
 pub(super) fn explained(report: &WhyReport) -> String {
     let WhyReport { pid, command, home, at, .. } = report;
     let place = if at == home { format!("is at home, {home}") } else { format!("of {home} is at {at}") };
-    let mut text = format!("{pid} {} {place}\n", table::harmless(command));
+    let mut text = format!("{pid} {} {place}\n", escape::line(command));
     for reason in &report.holds {
         text.push_str(&format!("  held: {}\n", reason_line(reason)));
     }
@@ -116,7 +117,7 @@ pub(super) fn explained(report: &WhyReport) -> String {
         }
     }
     if let Some(bounds) = &report.confined {
-        text.push_str(&format!("  confined away from home to {}\n", table::harmless(bounds)));
+        text.push_str(&format!("  confined away from home to {}\n", escape::line(bounds)));
     }
     for (call, count) in &report.refused_calls {
         text.push_str(&format!("  refused away from home: {call}, {}\n", table::count(*count, "time", "s")));
@@ -125,9 +126,9 @@ pub(super) fn explained(report: &WhyReport) -> String {
 }
 
 fn reason_line(reason: &Reason) -> String {
-    let text = table::harmless(&reason.text);
+    let text = escape::line(&reason.text);
     match &reason.fix {
-        Some(fix) => format!("{text}; fix: {fix}"),
+        Some(fix) => format!("{text}; fix: {}", escape::line(fix)),
         None => text,
     }
 }

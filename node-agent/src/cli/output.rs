@@ -1,30 +1,49 @@
-//! What the command line says, and where.
+//! Writes to standard output, standard error and the log. All text is [escaped](tui::escape) here, so that no verb can
+//! forget it.
 
+use std::fmt;
 use std::io::{IsTerminal, Write};
 
 use machine::exit::{ExitCode, Failure};
 use tracing_subscriber::Layer;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+use tui::escape;
 
 use super::args::{Color, Common};
 
-/// Prints data.
-pub(super) fn print(text: &str) -> Result<(), Failure> {
-    print_bytes(text.as_bytes())
+/// Text that [`print()`] accepts.
+pub(super) trait Printable {
+    /// Returns the text as it is written.
+    fn escaped(&self) -> String;
 }
 
+/// Newlines pass, so a part that could contain one needs [`escape::line`] first.
+impl Printable for String {
+    fn escaped(&self) -> String {
+        escape::lines(self)
+    }
+}
+
+/// Prints text to standard output.
+pub(super) fn print(text: &impl Printable) -> Result<(), Failure> {
+    print_bytes(text.escaped().as_bytes())
+}
+
+/// Prints data that must arrive unchanged, such as the body of a message or a name that the caller has chosen.
 pub(super) fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
     let written = std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush());
     written.map_err(|error| Failure::new(ExitCode::Failed, "cannot write to standard output", error))
 }
 
 /// Prints a table. One that is watched replaces the one before.
-pub(super) fn print_table(common: &Common, is_watched: bool, table: &str) -> Result<(), Failure> {
+pub(super) fn print_table(common: &Common, is_watched: bool, table: &impl Printable) -> Result<(), Failure> {
     if is_watched && colourful(common.color) {
         // Home and clear.
-        print("\x1b[H\x1b[J")?;
+        print_bytes(b"\x1b[H\x1b[J")?;
     }
     print(table)
 }
@@ -32,15 +51,43 @@ pub(super) fn print_table(common: &Common, is_watched: bool, table: &str) -> Res
 pub(super) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
     let text = serde_json::to_string(value)
         .map_err(|error| Failure::new(ExitCode::Failed, "cannot print JSON", error))?;
-    print(&(text + "\n"))
+    print_bytes((escape::json(&text) + "\n").as_bytes())
 }
 
-/// Talks, unless told to be quiet.
-pub(super) fn talk(common: &Common, text: &str) {
+/// Prints one line to standard error, unless `--quiet` is given.
+pub(super) fn talk(common: &Common, line: &str) {
     if !common.quiet {
         // With standard error gone there is nobody to talk to.
-        let _ = writeln!(std::io::stderr(), "{text}");
+        let _ = writeln!(std::io::stderr(), "{}", escape::line(line));
     }
+}
+
+/// Prints a failure that does not end the command, unless `--quiet` is given.
+pub(super) fn warn(common: &Common, failure: &Failure) {
+    if !common.quiet {
+        print_failure(failure);
+    }
+}
+
+/// Prints a failure to standard error.
+pub(super) fn print_failure(failure: &Failure) {
+    let escaped = Failure {
+        code: failure.code,
+        what: escape::line(&failure.what),
+        why: failure.why.iter().map(|why| escape::line(why)).collect(),
+        next: failure.next.as_deref().map(escape::line),
+    };
+    // With standard error gone there is nobody to tell.
+    let _ = writeln!(std::io::stderr(), "homing: {escaped}");
+}
+
+/// Asks a question on the terminal. Returns whether the answer is yes.
+pub(super) fn confirm(question: &str) -> bool {
+    // With standard error gone nobody has read it, and nobody answers.
+    let _ = write!(std::io::stderr(), "{} [y/N] ", escape::line(question));
+    let mut answer = String::new();
+    let read = std::io::stdin().read_line(&mut answer);
+    read.is_ok() && matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes")
 }
 
 /// Whether standard output shall have colours.
@@ -65,10 +112,22 @@ pub(super) fn start_logging(verbose: bool, quiet: bool) {
     let asked = std::env::var("HOMING_LOG").ok().and_then(|text| text.parse::<Targets>().ok());
     let filter = asked.or_else(|| level.parse().ok()).unwrap_or_default();
     let lines = tracing_subscriber::fmt::layer()
+        .fmt_fields(EscapedFields)
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(false)
         // A log that takes no more, for instance on a full disk, would end whoever writes to it.
         .log_internal_errors(false);
     tracing_subscriber::registry().with(lines.with_filter(filter)).init();
+}
+
+/// Formats the message and the fields of a log entry as one escaped line.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape::line(&text))
+    }
 }

@@ -6,7 +6,8 @@ use std::path::Path;
 use cluster::queue::TaskId;
 use machine::exit::{ExitCode, Failure};
 
-use super::args::RunArgs;
+use super::args::{Common, RunArgs};
+use super::output::warn;
 use crate::api::client::{Client, unexpected};
 use crate::api::jobs::JobRequest;
 use crate::api::{Request, Response};
@@ -15,13 +16,18 @@ use crate::api::{Request, Response};
 ///
 /// # Errors
 /// `NotStarted` with the reason if the agent cannot take it.
-pub(super) async fn register(socket: &Path, args: &RunArgs) -> Result<(), Failure> {
+pub(super) async fn register(common: &Common, args: &RunArgs) -> Result<(), Failure> {
     let registered = async {
-        let mut client = Client::connect(socket).await?;
-        let mark = match client.ask(&Request::Register { alone: args.alone }, |_, _| {}).await? {
-            Response::Registered { mark } => mark,
+        let mut client = Client::connect(&common.agent_socket()).await?;
+        let (mark, unmanaged) = match client.ask(&Request::Register { alone: args.alone }, |_, _| {}).await? {
+            Response::Registered { mark, unmanaged } => (mark, unmanaged),
             other => return Err(unexpected(&other)),
         };
+        if let Some(why) = unmanaged {
+            let failure =
+                Failure::new(ExitCode::Done, "the program starts, but its run does not migrate by load", why);
+            warn(common, &failure.next("see what is managed: homing ps"));
+        }
         // Without the mark, descendants are still found through their parents.
         let _ = mark.apply();
         let Some(profile) = args.confine else { return Ok(()) };

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use machine::exit::Failure;
 use time::{OffsetDateTime, UtcOffset};
+use tui::escape;
 use tui::model::{Confined, LoggedEvent, Node, ProcessState, View};
 
 use super::args::{Common, EventsArgs, PsArgs};
 use super::process_tree::{self, Row};
-use super::table::{self, Align, Column, Table, harmless};
+use super::table::{self, Align, Column, Table};
 use super::{WATCH, colourful, connect, print, print_json, print_table, repeat, wait};
 use crate::api::client::{Client, unexpected};
 use crate::api::{CAME_HOME, Request, Response};
@@ -60,7 +61,7 @@ pub(super) async fn view(client: &mut Client, all: bool) -> Result<View, Failure
     }
 }
 
-fn processes(view: &View, colourful: bool) -> String {
+fn processes(view: &View, colourful: bool) -> table::Rendered {
     let mut table = Table::new(PROCESS_COLUMNS);
     process_tree::rows(view).iter().for_each(|row| table.row(process_row(view, row)));
     table.render(colourful)
@@ -128,7 +129,7 @@ fn node_row(node: &Node) -> Vec<String> {
 pub(super) fn event_line(event: &LoggedEvent, offset: UtcOffset) -> String {
     let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(event.at_unix_ms) * 1_000_000);
     let clock = time.map_or("--:--:--".into(), |time| table::clock(time, offset));
-    format!("{clock}  {}\n", harmless(&event.text))
+    format!("{clock}  {}\n", escape::line(&event.text))
 }
 
 const PROCESS_COLUMNS: &[Column] = &[

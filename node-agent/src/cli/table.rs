@@ -3,12 +3,32 @@
 use std::time::Duration;
 
 use time::{OffsetDateTime, UtcOffset};
+use tui::escape;
+
+use super::output::Printable;
 
 /// A table with left- and right-aligned columns, as wide as its content.
 #[derive(Debug)]
 pub(super) struct Table {
     columns: &'static [Column],
     rows: Vec<Vec<String>>,
+}
+
+/// A table as text. Its cells are escaped already, and its only escape sequences are those of the titles.
+#[derive(Debug, Default)]
+pub(super) struct Rendered(String);
+
+impl Rendered {
+    /// Puts a line above the table.
+    pub(super) fn below(self, heading: &str) -> Rendered {
+        Rendered(format!("{}\n{}", escape::line(heading), self.0))
+    }
+}
+
+impl Printable for Rendered {
+    fn escaped(&self) -> String {
+        self.0.clone()
+    }
 }
 
 /// A column's title and alignment.
@@ -28,13 +48,13 @@ impl Table {
         Table { columns, rows: Vec::new() }
     }
 
-    /// Adds a row. Control characters become `?`: a program's name must not reach the terminal's ear.
+    /// Adds a row. Its cells are escaped, since users choose the names of their programs.
     pub(super) fn row(&mut self, cells: Vec<String>) {
-        self.rows.push(cells.iter().map(|cell| harmless(cell)).collect());
+        self.rows.push(cells.iter().map(|cell| escape::line(cell)).collect());
     }
 
     /// As text, the titles in bold if `colourful`.
-    pub(super) fn render(&self, colourful: bool) -> String {
+    pub(super) fn render(&self, colourful: bool) -> Rendered {
         let width = |index: usize| {
             let cells = self.rows.iter().map(|row| row[index].chars().count());
             cells.chain([self.columns[index].0.chars().count()]).max().unwrap_or(0)
@@ -47,7 +67,7 @@ impl Table {
             text.push_str(&self.line(row, &widths));
             text.push('\n');
         }
-        text
+        Rendered(text)
     }
 
     fn line(&self, cells: &[String], widths: &[usize]) -> String {
@@ -58,11 +78,6 @@ impl Table {
             });
         padded.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     }
-}
-
-/// Replaces what a terminal would obey.
-pub(super) fn harmless(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
 /// `212 MiB`.
@@ -112,8 +127,8 @@ mod tests {
         let mut table = Table::new(&[("PID", Align::Right), ("COMMAND", Align::Left)]);
         table.row(vec!["7".into(), "ls".into()]);
         table.row(vec!["12345".into(), "evil\x1b[2J".into()]);
-        assert_eq!(table.render(false), "  PID  COMMAND\n    7  ls\n12345  evil?[2J\n");
-        assert!(table.render(true).starts_with("\x1b[1m  PID"));
+        assert_eq!(table.render(false).0, "  PID  COMMAND\n    7  ls\n12345  evil?[2J\n");
+        assert!(table.render(true).0.starts_with("\x1b[1m  PID"));
     }
 
     #[test]

@@ -35,17 +35,10 @@ pub(super) fn columns(text: &str) -> usize {
     Span::raw(text).width()
 }
 
-/// The text with everything replaced that could act on a terminal or reorder a line: control characters, both
-/// sets of them, and invisible formatting characters.
+/// Returns the start of a text, [escaped](crate::escape::line).
 pub(super) fn harmless(text: &str) -> String {
-    let acts = |character: char| {
-        character.is_control()
-            || matches!(character,
-                '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
-                | '\u{2060}'..='\u{206f}' | '\u{fe00}'..='\u{fe0f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}'
-                | '\u{e0000}'..='\u{e0fff}')
-    };
-    text.chars().take(TEXT_CHARACTERS_MAX).map(|c| if acts(c) { '?' } else { c }).collect()
+    let end = text.char_indices().nth(TEXT_CHARACTERS_MAX).map_or(text.len(), |(at, _)| at);
+    crate::escape::line(&text[..end])
 }
 
 /// The text in lines of at most `width` columns, broken at blanks; a longer word has a line of its own. Blanks at

@@ -20,6 +20,17 @@ pub(in crate::agent) struct Care {
     is_unsaved: bool,
 }
 
+/// A limit that keeps a process from being managed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(in crate::agent) enum Limit {
+    #[error("its user has reached the limit of {PER_USER_MAX} managed processes")]
+    User,
+    #[error("the node has reached the limit of {CARED_MAX} managed processes")]
+    Node,
+    #[error("its user has too many runs, including those that ended in the last seconds")]
+    Runs,
+}
+
 /// One process in care.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::agent) struct Cared {
@@ -227,7 +238,15 @@ impl Care {
 
     /// Returns whether another process of this user can be managed.
     pub(in crate::agent) fn has_room_for(&self, uid: u32) -> bool {
-        self.processes.len() < CARED_MAX && self.counts.get(&uid).is_none_or(|count| *count < PER_USER_MAX)
+        self.reached_limit(uid).is_none()
+    }
+
+    /// Returns the limit that keeps another process of this user from being managed, if any.
+    pub(in crate::agent) fn reached_limit(&self, uid: u32) -> Option<Limit> {
+        if self.counts.get(&uid).is_some_and(|count| *count >= PER_USER_MAX) {
+            return Some(Limit::User);
+        }
+        (self.processes.len() >= CARED_MAX).then_some(Limit::Node)
     }
 
     /// Iterates over the users who have no room for another process.

@@ -15,6 +15,7 @@ use machine::proc::{self, Process};
 use wardens::confined;
 
 use super::Programs;
+use super::care::Limit;
 use super::runs::{Attempt, Run};
 
 /// The node's processes as earlier scans found them.
@@ -71,26 +72,31 @@ impl Origin {
 }
 
 impl Programs {
-    /// Starts a run with a process that is about to execute its program, and returns the mark that it must apply. If its user
-    /// is at the limit, the process is not managed.
+    /// Starts a run with a process that is about to execute its program, and returns the mark that it must apply. If a limit
+    /// is returned too, no run was started.
     ///
     /// # Errors
     /// If it is started in a confined run and cannot be confined itself.
-    pub(in crate::agent) fn start_run(&mut self, process: &Process, is_alone: bool) -> io::Result<Mark> {
+    pub(in crate::agent) fn start_run(
+        &mut self,
+        process: &Process,
+        is_alone: bool,
+    ) -> io::Result<(Mark, Option<Limit>)> {
         let (mark, uid) = (Mark::new(process.pid, process.start_ticks), process.uids[0]);
         let outer =
             Mark::of(process.pid).or_else(|| self.run_of(process.parent)).filter(|outer| *outer != mark);
         let own_outer = outer.filter(|outer| self.runs.get(*outer).is_some_and(|run| run.uid == uid));
         own_outer.map_or(Ok(()), |outer| self.inherit_bounds(process, outer))?;
-        let has_room = self.care.get(process.pid).is_some() || self.care.has_room_for(uid);
-        if has_room && self.runs.has_room_for(uid) {
+        let limit = self.care.reached_limit(uid).filter(|_| self.care.get(process.pid).is_none());
+        let limit = limit.or_else(|| (!self.runs.has_room_for(uid)).then_some(Limit::Runs));
+        if limit.is_none() {
             self.runs.get_or_insert(mark, Run::new(uid, proc::now_ticks()));
             self.runs.update(mark, |run| (run.is_alone, run.outer) = (is_alone, run.outer.or(outer)));
             self.care.take_into(process, Some(mark));
         } else if self.runs.get(mark).is_none() {
             self.care.take(process);
         }
-        Ok(mark)
+        Ok((mark, limit))
     }
 
     /// Records the run of a job's attempt. Its program may have ended already.

@@ -110,6 +110,9 @@ pub struct LogsArgs {
     /// Go on until it is over
     #[arg(short, long)]
     pub follow: bool,
+    /// Show only the last attempt of a job that was run again
+    #[arg(long)]
+    pub last: bool,
 }
 
 /// `homing attach`.

@@ -1,89 +1,141 @@
 //! `logs`: what a job has written, standard output to standard output and standard error to standard error.
 
 use std::io::{IsTerminal, Write};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use machine::exit::{ExitCode, Failure};
+use machine::proc::user_name;
 use tokio::time::sleep;
+use tui::escape;
 
 use super::args::LogsArgs;
 use super::{Patient, described, unexpected};
-use crate::api::jobs::{JobRequest, JobResponse, Output};
+use crate::api::jobs::{JobRequest, JobResponse, JobRow, Output};
 use crate::cli::args::Common;
-use crate::cli::talk;
+use crate::cli::output::{talk, warn};
 use jobs::output::Stream;
 
 pub(in crate::cli) async fn logs(common: &Common, args: LogsArgs) -> Result<(), Failure> {
-    let row = Patient::new(common).await?.find(&args.job).await?;
+    let mut agent = Patient::new(common).await?;
+    let row = agent.find(&args.job).await?;
     // Elsewhere standard error is the job's own.
     if std::io::stderr().is_terminal() {
         talk(common, &described(&row));
     }
-    show(common, &row.id, 0, args.follow).await
+    let last = last_attempt(&mut agent, &row).await?;
+    let attempts = if args.last { last } else { 0 }..=last;
+    show(common, &mut agent, &row, attempts, 0, args.follow).await
 }
 
-/// Shows what the last attempt of a task has written from byte `offset` of each output on. If `follow`, also what it still
-/// writes, and what the attempts after it write.
-///
-/// It is named by its number: its name may belong to another job before this one is shown.
-pub(super) async fn show(common: &Common, job: &str, offset: u64, follow: bool) -> Result<(), Failure> {
+/// Shows what a task writes from now on.
+pub(super) async fn show_from_now(common: &Common, row: &JobRow) -> Result<(), Failure> {
     let mut agent = Patient::new(common).await?;
-    let mut readers = Stream::ALL.map(|stream| Reader::new(stream, offset));
-    let mut attempt = None;
+    let last = last_attempt(&mut agent, row).await?;
+    show(common, &mut agent, row, last..=last, u64::MAX, true).await
+}
+
+/// Returns the number of the last attempt that has begun.
+async fn last_attempt(agent: &mut Patient<'_>, row: &JobRow) -> Result<u32, Failure> {
+    Ok(Reader::new(row, Stream::Out, 0).ask(agent, None, u64::MAX).await?.attempt)
+}
+
+/// Shows what these attempts have written, the first from byte `offset` of each output on. If `follow`, also what the last
+/// still writes, and what the attempts after it write.
+async fn show(
+    common: &Common,
+    agent: &mut Patient<'_>,
+    row: &JobRow,
+    attempts: RangeInclusive<u32>,
+    mut offset: u64,
+    follow: bool,
+) -> Result<(), Failure> {
+    let (mut attempt, last) = attempts.into_inner();
+    loop {
+        let names_file = attempt == last;
+        let readers = Stream::ALL.map(|stream| Reader { names_file, ..Reader::new(row, stream, offset) });
+        let is_tried_again = match show_attempt(common, agent, readers, attempt, follow).await {
+            // The output or the home of an earlier attempt may be gone, which must not hide the later ones.
+            Err(failure) if matches!(failure.code, ExitCode::NotFound | ExitCode::NoAgent) => {
+                if attempt >= last && !last_attempt(agent, row).await.is_ok_and(|last| attempt < last) {
+                    return Err(failure);
+                }
+                warn(common, &failure);
+                true
+            }
+            shown => shown?,
+        };
+        if attempt >= last && !(follow && is_tried_again) {
+            return Ok(());
+        }
+        (attempt, offset) = (attempt + 1, 0);
+        talk(common, &format!("{} is tried again: attempt {attempt}", row.id));
+    }
+}
+
+/// Shows the output of one attempt. Returns whether another attempt follows.
+async fn show_attempt(
+    common: &Common,
+    agent: &mut Patient<'_>,
+    mut readers: [Reader<'_>; 2],
+    attempt: u32,
+    follow: bool,
+) -> Result<bool, Failure> {
     if !follow {
         // What is written from now on could go on for ever.
         for reader in &mut readers {
-            let end = reader.ask(&mut agent, job, attempt, u64::MAX).await?;
-            (attempt, reader.until) = (Some(end.attempt), Some(end.piece.offset));
+            reader.until = Some(reader.ask(agent, Some(attempt), u64::MAX).await?.piece.offset);
         }
     }
     loop {
         let mut news = false;
         let mut again = false;
         for reader in readers.iter_mut().filter(|reader| !reader.done) {
-            let output = reader.ask(&mut agent, job, attempt, reader.offset).await?;
-            attempt = Some(output.attempt);
+            let output = reader.ask(agent, Some(attempt), reader.offset).await?;
             again |= output.again;
             news |= reader.show(common, output)?;
         }
-        if !readers.iter().all(|reader| reader.done) {
-            if !news {
-                sleep(FOLLOW).await;
-            }
-            continue;
+        if readers.iter().all(|reader| reader.done) {
+            return Ok(again);
         }
-        let Some(next) = attempt.map(|attempt| attempt + 1).filter(|_| follow && again) else {
-            return Ok(());
-        };
-        talk(common, &format!("{job} is tried again: attempt {next}"));
-        attempt = Some(next);
-        readers = Stream::ALL.map(|stream| Reader::new(stream, 0));
+        if !news {
+            sleep(FOLLOW).await;
+        }
     }
 }
 
 /// One output of an attempt and how far it was read.
-struct Reader {
+struct Reader<'a> {
+    /// The number of the task. Its name may belong to another job before this one is shown.
+    job: &'a str,
     stream: Stream,
     offset: u64,
     /// Where to stop although there may be more.
     until: Option<u64>,
     done: bool,
-    told: bool,
+    /// Whether to report it if the output goes to a file.
+    names_file: bool,
+    /// Another user's job must not control the reader's terminal.
+    is_escaped: bool,
 }
 
-impl Reader {
-    fn new(stream: Stream, offset: u64) -> Reader {
-        Reader { stream, offset, until: None, done: false, told: false }
+impl<'a> Reader<'a> {
+    fn new(row: &'a JobRow, stream: Stream, offset: u64) -> Reader<'a> {
+        let is_terminal = match stream {
+            Stream::Out => std::io::stdout().is_terminal(),
+            Stream::Err => std::io::stderr().is_terminal(),
+        };
+        let is_escaped = is_terminal && row.user != user_name(rustix::process::geteuid().as_raw());
+        Reader { job: &row.id, stream, offset, until: None, done: false, names_file: true, is_escaped }
     }
 
     async fn ask(
         &self,
         agent: &mut Patient<'_>,
-        job: &str,
         attempt: Option<u32>,
         offset: u64,
     ) -> Result<Output, Failure> {
-        let request = JobRequest::Output { job: job.to_owned(), attempt, stream: self.stream, offset };
+        let request = JobRequest::Output { job: self.job.to_owned(), attempt, stream: self.stream, offset };
         match agent.ask(&request).await? {
             JobResponse::Output(output) => Ok(*output),
             other => Err(unexpected(&other)),
@@ -93,9 +145,9 @@ impl Reader {
     /// Shows the next piece; true if there was one.
     fn show(&mut self, common: &Common, output: Output) -> Result<bool, Failure> {
         let Output { piece, over, file, dropped_bytes, .. } = output;
-        if let Some(path) = file.filter(|_| !self.told) {
+        if let Some(path) = file.filter(|_| self.names_file) {
             talk(common, &format!("{} goes to {}", self.name(), String::from_utf8_lossy(&path)));
-            self.told = true;
+            self.names_file = false;
         }
         if piece.offset > self.offset {
             talk(
@@ -107,12 +159,11 @@ impl Reader {
                 ),
             );
         }
-        if over && dropped_bytes > 0 && !self.told {
+        if over && dropped_bytes > 0 {
             talk(
                 common,
                 &format!("{dropped_bytes} bytes of output could not be kept: its node's disk was full"),
             );
-            self.told = true;
         }
         self.done = over || self.until.is_some_and(|until| self.offset >= until);
         self.offset = piece.offset + piece.bytes.len() as u64;
@@ -121,6 +172,8 @@ impl Reader {
     }
 
     fn write(&self, bytes: &[u8]) -> Result<(), Failure> {
+        let escaped = self.is_escaped.then(|| escape::lines(&String::from_utf8_lossy(bytes)));
+        let bytes = escaped.as_ref().map_or(bytes, String::as_bytes);
         let written = match self.stream {
             Stream::Out => std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush()),
             Stream::Err => std::io::stderr().write_all(bytes),

@@ -7,6 +7,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use super::args::Common;
+use super::output::warn;
 use super::{WATCH, colourful, connect, print_json, print_table, repeat, talk, wait as run};
 use crate::api::client::Client;
 use crate::api::jobs::{JobRequest, JobResponse, JobRow};
@@ -114,7 +115,7 @@ pub(super) async fn wait(common: &Common, args: WaitArgs) -> Result<u8, Failure>
         let row = match agent.wait(&job, |row| talk(common, &described(row))).await {
             // The others are waited for all the same.
             Err(failure) if failure.code == ExitCode::NotFound => {
-                talk(common, &format!("homing: {failure}"));
+                warn(common, &failure);
                 status = if status == 0 { failure.code as u8 } else { status };
                 continue;
             }
@@ -137,8 +138,8 @@ pub(super) async fn attach(common: &Common, args: AttachArgs) -> Result<u8, Fail
     let mut agent = Patient::new(common).await?;
     let row = agent.find(&args.job).await?;
     talk(common, &format!("Ctrl-C goes to {}; Ctrl-\\ leaves it", described(&row)));
-    let job = row.id;
-    let mut showing = std::pin::pin!(logs::show(common, &job, u64::MAX, true));
+    let job = row.id.clone();
+    let mut showing = std::pin::pin!(logs::show_from_now(common, &row));
     loop {
         tokio::select! {
             shown = &mut showing => {

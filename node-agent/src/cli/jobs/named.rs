@@ -1,7 +1,7 @@
 //! What a number on the command line stands for: a job has one, and so has a process, and who mixes them up would end what
 //! he never meant.
 
-use std::io::{BufRead, IsTerminal, Write};
+use std::io::IsTerminal;
 
 use machine::exit::{ExitCode, Failure};
 use machine::proc;
@@ -12,12 +12,13 @@ use super::{ask, unexpected};
 use crate::api::client::Client;
 use crate::api::jobs::{JobRequest, JobResponse, JobRow};
 use crate::cli::args::Common;
-use crate::cli::{connect, show, table, talk};
+use crate::cli::output::{confirm, warn};
+use crate::cli::{connect, show, talk};
 
 /// A job as it is told to whoever has named it.
 pub(super) fn described(row: &JobRow) -> String {
     let name = row.name.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
-    format!("job {}, {name}{}", row.id, table::harmless(&row.command))
+    format!("job {}, {name}{}", row.id, row.command)
 }
 
 /// What a verb does to jobs.
@@ -49,7 +50,7 @@ pub(super) async fn each(
 /// Keeps a failure for the end, and tells of the one before.
 fn fail(common: &Common, result: &mut Result<(), Failure>, failure: Failure) {
     if let Err(earlier) = std::mem::replace(result, Err(failure)) {
-        talk(common, &format!("homing: {earlier}"));
+        warn(common, &earlier);
     }
 }
 
@@ -78,7 +79,7 @@ async fn one(
         && std::io::stdin().is_terminal()
         && std::io::stderr().is_terminal()
         && let Some(process) = process_of_same_number(client, job).await?
-        && !agrees(&format!("{job} is {told}, and also {process}. Do you mean the job? [y/N] "))
+        && !confirm(&format!("{job} is {told}, and also {process}. Do you mean the job?"))
     {
         let failure = Failure::new(ExitCode::Refused, format!("nothing was done to {told}"), "you said no");
         return Err(failure.next(format!("for the process: homing kill --pid {job}")));
@@ -94,15 +95,7 @@ async fn process_of_same_number(client: &mut Client, job: &str) -> Result<Option
     let Ok(pid) = job.parse::<u32>() else { return Ok(None) };
     let view = show::view(client, false).await?;
     let process = view.processes.iter().find(|process| process.pid == pid && process.home == view.node);
-    Ok(process.map(|process| format!("process {pid}, {}", table::harmless(&process.command))))
-}
-
-fn agrees(question: &str) -> bool {
-    // With standard error gone nobody has read it, and nobody answers.
-    let _ = std::io::stderr().write_all(question.as_bytes());
-    let mut answer = String::new();
-    let read = std::io::stdin().lock().read_line(&mut answer);
-    read.is_ok() && matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes")
+    Ok(process.map(|process| format!("process {pid}, {}", process.command)))
 }
 
 /// Sends a signal to processes of this node, with the rights of whoever asks.
@@ -134,7 +127,7 @@ fn kill_here(pid: &str, signal: i32, node: &str) -> Result<String, Failure> {
     let missing = || failed(ExitCode::NotFound, "there is none").next("list what there is: homing ps --all");
     let number = pid.parse::<u32>().map_err(|_| failed(ExitCode::Usage, "it is no PID").next("homing ps"))?;
     let process = proc::process(number).filter(|process| !process.zombie).ok_or_else(missing)?;
-    let told = format!("process {pid}, {}", table::harmless(&proc::command_line(&process)));
+    let told = format!("process {pid}, {}", proc::command_line(&process));
     let target = i32::try_from(number).ok().and_then(Pid::from_raw).ok_or_else(missing)?;
     let signal =
         Signal::from_named_raw(signal).ok_or_else(|| failed(ExitCode::Usage, "there is no such signal"))?;

@@ -7,7 +7,7 @@ use machine::proc::unix_ms;
 use super::super::table::{self, Align, Column, Table};
 use crate::api::jobs::JobRow;
 
-pub(super) fn listed(rows: &[JobRow], colourful: bool) -> String {
+pub(super) fn listed(rows: &[JobRow], colourful: bool) -> table::Rendered {
     let mut table = Table::new(COLUMNS);
     let now = unix_ms();
     rows.iter().for_each(|row| table.row(cells(row, now)));

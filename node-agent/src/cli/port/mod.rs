@@ -91,7 +91,7 @@ fn failure(what: impl Into<String>, error: &io::Error) -> Failure {
         AddrInUse, AlreadyExists, ConnectionRefused, NotFound, Other, PermissionDenied, WouldBlock,
     };
     let (code, why, next) = match error.kind() {
-        Other => return Failure::new(ExitCode::Failed, what, super::table::harmless(&error.to_string())),
+        Other => return Failure::new(ExitCode::Failed, what, error),
         NotFound => (ExitCode::NotFound, "there is no such port".into(), "homing port ls"),
         ConnectionRefused => (ExitCode::Failed, "nobody serves it".into(), "homing port ls"),
         PermissionDenied => {

@@ -26,6 +26,7 @@ use super::args::Life;
 use super::{failure, own_directory, root};
 use crate::cli::args::Common;
 use crate::cli::dev::stop_on_signals;
+use crate::cli::output::print_bytes;
 use crate::cli::{block_on, print, start_logging};
 
 pub(super) fn serve(
@@ -130,7 +131,7 @@ impl Place {
             .map_or(self.path.clone(), |name| self.path.join(name));
         let made = make_parent(&link).and_then(|()| symlink(std::path::absolute(socket)?, link));
         made.map_err(|error| failure(format!("cannot make {}", self.name), &error))?;
-        print(&format!("{}\n", self.name))
+        print_bytes(format!("{}\n", self.name).as_bytes())
     }
 
     /// Prints the name once clients can connect, and works until a signal comes or the file is removed.
@@ -142,7 +143,7 @@ impl Place {
     ) -> Result<(), Failure> {
         let failed = |error| failure(format!("cannot serve {}", self.name), &error);
         if life.keep {
-            return print(&start_in_background().map_err(failed)?);
+            return print_bytes(start_in_background().map_err(failed)?.as_bytes());
         }
         block_on(async {
             let stop = stop_on_signals()?;
@@ -150,7 +151,7 @@ impl Place {
             let listener = with_mode(life.mode.unwrap_or(0o600), || bind(&self.path)).map_err(failed)?;
             let inode = || self.path.symlink_metadata().map(|file| file.ino()).ok();
             let (own, mut stopped) = (inode(), stop.subscribe());
-            print(&format!("{}\n", self.name))?;
+            print_bytes(format!("{}\n", self.name).as_bytes())?;
             life.kept.then(leave_terminal).transpose().map_err(failed)?;
             let worked = tokio::select! {
                 worked = work(listener) => worked,

@@ -143,7 +143,7 @@ fn retry<T>(patience: Duration, attempt: impl Fn() -> io::Result<T>) -> io::Resu
 /// Does all of them; tells every failure, and ends with the last.
 fn all_of(common: &Common, results: impl Iterator<Item = Result<(), Failure>>) -> Result<(), Failure> {
     let last = results.filter_map(Result::err).reduce(|earlier, later| {
-        talk(common, &format!("homing: {earlier}"));
+        crate::cli::output::warn(common, &earlier);
         later
     });
     last.map_or(Ok(()), Err)

@@ -1,0 +1,69 @@
+//! Makes text that users or other nodes have chosen safe for terminals and logs.
+//!
+//! The dashboard, the command line, its JSON and the logs all pass their text through this module.
+
+/// Returns text for one line, with `?` for each unsafe character.
+#[must_use]
+pub fn line(text: &str) -> String {
+    escape(text, |_, escaped| escaped.push('?'))
+}
+
+/// Like [`line()`], but keeps newlines and tabs.
+#[must_use]
+pub fn lines(text: &str) -> String {
+    escape(text, |character, escaped| {
+        escaped.push(if matches!(character, '\n' | '\t') { character } else { '?' })
+    })
+}
+
+/// Returns compact JSON with `\uXXXX` for each unsafe character, so that a parser reads the same values.
+#[must_use]
+pub fn json(text: &str) -> String {
+    escape(text, |character, escaped| {
+        for unit in character.encode_utf16(&mut [0; 2]) {
+            escaped.push_str(&format!("\\u{unit:04x}"));
+        }
+    })
+}
+
+fn escape(text: &str, replace: impl Fn(char, &mut String)) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        if is_unsafe(character) {
+            replace(character, &mut escaped);
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
+
+/// Returns whether a character can control a terminal, reorder a line or hide in it: the C0 and C1 controls, and the
+/// invisible formatting characters.
+fn is_unsafe(character: char) -> bool {
+    character.is_control()
+        || matches!(character,
+            '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
+            | '\u{2060}'..='\u{206f}' | '\u{fe00}'..='\u{fe0f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}'
+            | '\u{e0000}'..='\u{e0fff}')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_several_lines_keep_newlines_and_tabs() {
+        let text = "é\x1b[2J\u{9b}\u{202e}\r\n\t日本";
+        assert_eq!(line(text), "é?[2J?????日本");
+        assert_eq!(lines(text), "é?[2J???\n\t日本");
+    }
+
+    #[test]
+    fn json_keeps_the_value_of_every_character() {
+        let all: String = (char::MIN..=char::MAX).collect();
+        let escaped = json(&serde_json::to_string(&all).unwrap());
+        assert!(!escaped.contains(is_unsafe));
+        assert!(serde_json::from_str::<String>(&escaped).unwrap() == all);
+    }
+}
