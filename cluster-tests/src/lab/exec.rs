@@ -71,15 +71,21 @@ pub enum User {
     Root,
     /// uid 1000, without any privilege.
     Worker,
+    /// uid 1001, a second user without any privilege.
+    Colleague,
 }
 
 impl User {
+    /// The users without privileges.
+    pub const ORDINARY: [User; 2] = [User::Worker, User::Colleague];
+
     /// Of the user and of the group.
     #[must_use]
     pub fn id(self) -> u32 {
         match self {
             User::Root => 0,
             User::Worker => 1000,
+            User::Colleague => 1001,
         }
     }
 
@@ -89,6 +95,7 @@ impl User {
         match self {
             User::Root => "root",
             User::Worker => "worker",
+            User::Colleague => "colleague",
         }
     }
 
@@ -98,6 +105,7 @@ impl User {
         match self {
             User::Root => "/root",
             User::Worker => "/home/worker",
+            User::Colleague => "/home/colleague",
         }
     }
 }

@@ -174,7 +174,15 @@ impl LabNode {
     /// # Errors
     /// As [`LabNode::exec`].
     pub fn start_homing(&self, args: &[&str]) -> Result<Running, LabError> {
-        self.exec(&Program::new(self.program()?).args(args).user(User::Root).command())
+        self.start_homing_as(User::Root, args)
+    }
+
+    /// Starts the `homing` command there as `user`.
+    ///
+    /// # Errors
+    /// As [`LabNode::exec`].
+    pub fn start_homing_as(&self, user: User, args: &[&str]) -> Result<Running, LabError> {
+        self.exec(&Program::new(self.program()?).args(args).user(user).command())
     }
 
     /// The bodies at this node: processes in pid namespaces below the node's own, without the inits of those.
@@ -199,8 +207,10 @@ impl LabNode {
 
     fn prepare(&self) -> Result<(), LabError> {
         if let Entrance::Machine(_) = self.entrance {
-            let (home, id) = (User::Worker.home(), User::Worker.id().to_string());
-            return self.run(&["install", "-d", "-o", &id, "-g", &id, home]).map(drop);
+            return User::ORDINARY.into_iter().try_for_each(|user| {
+                let id = user.id().to_string();
+                self.run(&["install", "-d", "-o", &id, "-g", &id, user.home()]).map(drop)
+            });
         }
         let made = |path: &str, mode: u32, owner: u32| {
             let at = self.outside(path);
@@ -210,7 +220,7 @@ impl LabNode {
                 .map_err(|source| self.file_error(path, source))
         };
         made(exec::PID_DIRECTORY, 0o1777, 0)?;
-        made(User::Worker.home(), 0o755, User::Worker.id())
+        User::ORDINARY.into_iter().try_for_each(|user| made(user.home(), 0o755, user.id()))
     }
 }
 
@@ -223,13 +233,16 @@ fn own_root(at: PathBuf) -> Result<RootSpec, LabError> {
 /// The files by which a node is told from all others.
 fn marks(name: &str) -> Result<Vec<FileSpec>, LabError> {
     let passwd = fs::read_to_string("/etc/passwd").map_err(LabError::Directory)?;
-    let worker = User::Worker;
+    let ids = User::ORDINARY.map(|user| user.id().to_string());
     let mut lines: Vec<String> = passwd
         .lines()
-        .filter(|line| line.split(':').nth(2) != Some(&worker.id().to_string()))
+        .filter(|line| ids.iter().all(|id| line.split(':').nth(2) != Some(id)))
         .map(str::to_owned)
         .collect();
-    lines.push(format!("worker:x:{0}:{0}::{1}:/bin/bash", worker.id(), worker.home()));
+    lines.extend(
+        User::ORDINARY
+            .map(|user| format!("{0}:x:{1}:{1}::{2}:/bin/bash", user.name(), user.id(), user.home())),
+    );
     lines.push(format!("marker-{name}:x:64000:64000:only at {name}:/:/usr/sbin/nologin"));
     let file = |path: &str, text: String| FileSpec { path: path.into(), text };
     Ok(vec![file("/etc/passwd", lines.join("\n") + "\n"), file("/etc/hostname", format!("{name}\n"))])

@@ -1,14 +1,16 @@
 //! Deaths around a job.
 
 use std::fs;
+use std::sync::Arc;
 
 use cluster_tests::lab::{Ground, User, homing, kill};
-use cluster_tests::support::{PATIENCE, migrate, place, times, wait_for};
+use cluster_tests::support::{PATIENCE, place, times, wait_for};
 
 use crate::desk::{Desk, start_at};
 
 pub(crate) fn agents(ground: Ground) {
     let desk = Desk::new(ground, 1);
+    let bystander = desk.start_bystander();
     for round in 0..times(2, 20) {
         // It notes each start, so that a second one would be seen.
         let script = format!(
@@ -47,13 +49,15 @@ pub(crate) fn agents(ground: Ground) {
         assert_eq!(desk.file(&format!("/tmp/starts{round}")), "start\n", "it ran once");
         assert_eq!(desk.wait(&queued), 143, "it waited for one that failed");
     }
+    bystander.finish(&desk);
 }
 
 pub(crate) fn parents(ground: Ground) {
     let desk = Desk::new(ground, 1);
+    let bystander = desk.start_bystander();
     let job = desk.submit("-- sleep 4242");
     desk.wait_for_state(&job, "running");
-    kill(parent(&desk));
+    kill(parent(&desk, &job));
     assert_eq!(desk.wait(&job), 75, "{}", desk.logs());
     assert!(desk.row(&job)["note"].as_str().unwrap().contains("watched over it"), "{}", desk.row(&job));
     assert_eq!(desk.count("sleep 4242"), 0, "nothing of it is left");
@@ -65,19 +69,21 @@ pub(crate) fn parents(ground: Ground) {
             row["state"] == "running" && row["attempt"] == attempt
         });
         assert_eq!(desk.count("sleep 4242"), 1, "one at a time");
-        kill(parent(&desk));
+        kill(parent(&desk, &job));
     }
     desk.done(&format!("cancel {job}"));
     assert_eq!(desk.wait(&job), 143);
+    bystander.finish(&desk);
 }
 
 pub(crate) fn bodies(ground: Ground) {
     let desk = Desk::new(ground, 2);
+    let bystander = desk.start_bystander();
     let job = desk.submit("-- sleep 4245");
     desk.wait_for_state(&job, "running");
     let pid = u32::try_from(desk.row(&job)["pid"].as_u64().unwrap()).unwrap();
     wait_for("the agent's care", || place(&desk.lab, pid).is_some());
-    migrate(&desk.lab, pid, "n2");
+    desk.done(&format!("move {pid} n2"));
     kill(desk.lab.node(2).guest_wardens()[0]);
     assert_eq!(desk.wait(&job), 75);
     let row = desk.row(&job);
@@ -86,25 +92,28 @@ pub(crate) fn bodies(ground: Ground) {
     // Whoever says 75 by himself has failed, and was not lost.
     let job = desk.submit("-- sh -c \"exit 75\"");
     assert_eq!((desk.wait(&job), desk.row(&job)["state"].as_str()), (75, Some("failed")));
+    bystander.finish(&desk);
 }
 
 pub(crate) fn homes(ground: Ground) {
     let mut desk = Desk::new(ground, 2);
+    let bystander = desk.start_bystander();
     let lost = desk.submit("--home n2 -- sleep 4246");
     let again =
         desk.submit("--home n2 --restart always -- sh -c \"[ \\$HOMING_ATTEMPT = 1 ] || sleep 4247\"");
     let next = desk.submit(&format!("--home n2 --after-any {lost} -- echo next"));
     desk.wait_for_state(&lost, "running");
     desk.wait_for_state(&again, "running");
-    desk.lab.power_off(2).unwrap();
+    Arc::get_mut(&mut desk.lab).unwrap().power_off(2).unwrap();
     wait_for("its silence", || desk.row(&lost)["note"].as_str().unwrap().contains("n2 does not answer"));
     assert_eq!(desk.row(&lost)["state"], "running", "nobody can know better");
-    desk.lab.power_on(2).unwrap();
+    Arc::get_mut(&mut desk.lab).unwrap().power_on(2).unwrap();
     desk.lab.node(2).start_agent().unwrap();
     assert_eq!(desk.wait(&lost), 75, "{}", desk.logs());
     assert!(desk.row(&lost)["note"].as_str().unwrap().contains("restarted"));
     assert_eq!((desk.wait(&again), desk.wait(&next)), (0, 0));
     assert_eq!(desk.homing(&format!("logs {next}")).text(), "next");
+    bystander.finish(&desk);
 }
 
 /// At every node jobs are submitted, while the agent of one node after the other is killed, also that of the leader.
@@ -119,8 +128,12 @@ pub(crate) fn servers(ground: Ground) {
     for round in 0..times(12, 200) {
         let (at, victim) = (&nodes[round % 3], &nodes[round / 3 % 3]);
         let submits: Vec<_> = (0..3)
-            .map(|_| {
-                start_at(at, User::Worker, &format!("{} submit -- sh /tmp/task", homing().unwrap().display()))
+            .map(|number| {
+                start_at(
+                    at,
+                    User::ORDINARY[number % 2],
+                    &format!("{} submit -- sh /tmp/task", homing().unwrap().display()),
+                )
             })
             .collect();
         if round % 2 == 0 {
@@ -149,6 +162,7 @@ pub(crate) fn servers(ground: Ground) {
 
 pub(crate) fn majority(ground: Ground) {
     let desk = Desk::of_servers(ground, 3);
+    let bystander = desk.start_bystander();
     desk.node()
         .write_file("/tmp/trap", b"trap 'echo heard; exit 5' USR1; echo up; while :; do sleep 0.01; done")
         .unwrap();
@@ -168,6 +182,7 @@ pub(crate) fn majority(ground: Ground) {
     assert_eq!(desk.wait(&job), 5);
     let next = desk.submit("-- true");
     assert_eq!(desk.wait(&next), 0);
+    bystander.finish(&desk);
 }
 
 pub(crate) fn has_socket(pid: u32) -> bool {
@@ -177,24 +192,25 @@ pub(crate) fn has_socket(pid: u32) -> bool {
         .any(|target| target.to_string_lossy().starts_with("socket:"))
 }
 
-/// The only job's parent, as this process numbers it.
-fn parent(desk: &Desk) -> u32 {
+/// The parent of a job, as this process numbers it.
+fn parent(desk: &Desk, job: &str) -> u32 {
     let mut found = None;
     wait_for("a job's parent", || {
-        found = parents_of(desk).first().copied();
+        found = parents_of(desk, job).first().copied();
         found.is_some()
     });
     found.unwrap()
 }
 
-fn parents_of(desk: &Desk) -> Vec<u32> {
+fn parents_of(desk: &Desk, job: &str) -> Vec<u32> {
     let own = fs::read_link(format!("/proc/{}/ns/pid", desk.node().init_pid())).unwrap();
     let entries = fs::read_dir("/proc").unwrap().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let is_it = |pid: &u32| {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let there = fs::read_link(format!("/proc/{pid}/ns/pid")).is_ok_and(|namespace| namespace == own);
-        there && line.split('\0').nth(1) == Some("job-parent")
+        let record = line.rsplit('/').next().unwrap_or_default();
+        there && line.split('\0').nth(1) == Some("job-parent") && record.split(['_', '.']).next() == Some(job)
     };
     pids.filter(is_it).collect()
 }

@@ -1,29 +1,61 @@
 //! A user's desk at `n1`: what is typed there, and what is seen.
 
+use std::path::Path;
+use std::sync::Arc;
+use std::thread;
 use std::time::Duration;
 
 use cluster_tests::lab::{Finished, Ground, Lab, LabNode, Program, Running, User, homing};
 use cluster_tests::support::{PATIENCE, wait_for};
 
-/// A cluster, and the user `worker` at its first node.
+/// A cluster, and an ordinary user at its first node.
 pub(crate) struct Desk {
-    pub(crate) lab: Lab,
+    pub(crate) lab: Arc<Lab>,
+    pub(crate) user: User,
 }
+
+/// A job of the second user, which must not notice what a test does to the first.
+pub(crate) struct Bystander(String);
 
 impl Desk {
     pub(crate) fn new(ground: Ground, nodes: u8) -> Desk {
         let lab = Lab::new(ground, nodes).unwrap();
         lab.start_cluster().unwrap();
-        Desk { lab }
+        Desk { lab: Arc::new(lab), user: User::Worker }
     }
 
     /// A cluster of servers that all vote.
     pub(crate) fn of_servers(ground: Ground, nodes: u8) -> Desk {
         let lab = Lab::new(ground, nodes).unwrap();
         lab.start_cluster_with(usize::from(nodes)).unwrap();
-        let desk = Desk { lab };
+        let desk = Desk { lab: Arc::new(lab), user: User::Worker };
         desk.wait_for_votes();
         desk
+    }
+
+    /// Returns another user's desk in the same cluster.
+    pub(crate) fn of(&self, user: User) -> Desk {
+        Desk { lab: Arc::clone(&self.lab), user }
+    }
+
+    /// Runs a scenario for both ordinary users at the same time.
+    pub(crate) fn for_both(&self, scenario: impl Fn(&Desk) + Sync) {
+        thread::scope(|scope| {
+            for user in User::ORDINARY {
+                let (desk, scenario) = (self.of(user), &scenario);
+                let thread = thread::Builder::new().name(user.name().into());
+                thread.spawn_scoped(scope, move || scenario(&desk)).unwrap();
+            }
+        });
+    }
+
+    /// Starts a job of the second user that reserves no core and runs until it is [finished](Bystander::finish).
+    pub(crate) fn start_bystander(&self) -> Bystander {
+        let desk = self.of(User::Colleague);
+        desk.node().run(&["mkfifo", "-m", "666", BYSTANDER_FIFO]).unwrap();
+        let job = desk.submit(&format!("--cpus 0 -- sh -c 'id -un; cat {BYSTANDER_FIFO}; exit 3'"));
+        wait_for("the bystander", || desk.homing(&format!("logs {job}")).text() == desk.user.name());
+        Bystander(job)
     }
 
     /// Waits until every node votes.
@@ -49,13 +81,13 @@ impl Desk {
         self.start_as(user, line).finish(PATIENCE).unwrap()
     }
 
-    /// Runs `homing` as the worker.
+    /// Runs `homing` as the user of this desk.
     pub(crate) fn homing(&self, line: &str) -> Finished {
-        self.run_as(User::Worker, &format!("{} {line}", homing().unwrap().display()))
+        self.run_as(self.user, &format!("{} {line}", homing().unwrap().display()))
     }
 
     pub(crate) fn start_homing(&self, line: &str) -> Running {
-        self.start_as(User::Worker, &format!("{} {line}", homing().unwrap().display()))
+        self.start_as(self.user, &format!("{} {line}", homing().unwrap().display()))
     }
 
     /// The same for a command that must succeed; what it printed.
@@ -104,8 +136,18 @@ impl Desk {
         wait_for(&format!("job {job} {state}"), || self.row(job)["state"] == state);
     }
 
+    /// Reads a file. A relative path starts at the user's home directory, as in commands.
     pub(crate) fn file(&self, path: &str) -> String {
-        String::from_utf8(self.node().read_file(path).unwrap_or_default()).unwrap()
+        String::from_utf8(self.node().read_file(&self.absolute(path)).unwrap_or_default()).unwrap()
+    }
+
+    /// Writes a file that the user may change.
+    pub(crate) fn write(&self, path: &str, text: &str) {
+        self.node().write_file(&self.absolute(path), text.as_bytes()).unwrap();
+    }
+
+    fn absolute(&self, path: &str) -> String {
+        Path::new(self.user.home()).join(path).display().to_string()
     }
 
     pub(crate) fn logs(&self) -> String {
@@ -124,6 +166,20 @@ impl Desk {
             .unwrap_or(0)
     }
 }
+
+impl Bystander {
+    /// Lets the job end, and checks its status and output.
+    #[track_caller]
+    pub(crate) fn finish(self, desk: &Desk) {
+        let (desk, Bystander(job)) = (desk.of(User::Colleague), self);
+        assert_eq!(desk.row(&job)["state"], "running", "{}", desk.row(&job));
+        desk.run_as(desk.user, &format!("echo undisturbed >{BYSTANDER_FIFO}"));
+        assert_eq!(desk.wait(&job), 3);
+        assert_eq!(desk.done(&format!("logs {job}")), "colleague\nundisturbed");
+    }
+}
+
+const BYSTANDER_FIFO: &str = "/run/lab/bystander";
 
 pub(crate) fn start_at(node: &LabNode, user: User, line: &str) -> Running {
     let script = format!("cd {} && exec {line}", user.home());

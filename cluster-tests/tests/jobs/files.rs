@@ -1,6 +1,6 @@
 //! Job files, batches, and all that is refused.
 
-use cluster_tests::lab::{Ground, User, homing};
+use cluster_tests::lab::{Ground, User};
 use cluster_tests::support::wait_for;
 
 use crate::desk::{Desk, LONG};
@@ -26,17 +26,15 @@ pub(crate) fn refusals(ground: Ground) {
     let job = desk.submit(&format!("--name same -- sleep {}", LONG.as_secs()));
     assert!(desk.refused(1, "submit --name same -- true").contains(&format!("job {job} is named same")));
     // Somebody else's job.
-    let homing = homing().unwrap();
-    let root =
-        desk.run_as(User::Root, &format!("{} submit -- sleep {}", homing.display(), LONG.as_secs())).text();
+    let colleague = desk.of(User::Colleague);
+    let other = colleague.submit(&format!("--name same -- sleep {}", LONG.as_secs()));
     for verb in ["kill", "hold", "resume", "cancel", "logs"] {
-        assert!(desk.refused(4, &format!("{verb} {root}")).contains("belongs to root"), "{verb}");
+        assert!(desk.refused(4, &format!("{verb} {other}")).contains("belongs to colleague"), "{verb}");
+        assert!(colleague.refused(4, &format!("{verb} {job}")).contains("belongs to worker"), "{verb}");
     }
-    let row = desk.row(&root);
-    assert_eq!(row["command"], "sleep", "arguments of others are not shown");
-    let cancelled = desk.run_as(User::Root, &format!("{} cancel {root} {job}", homing.display()));
-    assert_eq!(cancelled.code, 0, "root may");
-    assert_eq!(desk.wait(&format!("{job} {root}")), 143);
+    assert_eq!(desk.row(&other)["command"], "sleep", "arguments of others are not shown");
+    desk.of(User::Root).done(&format!("cancel {other} {job}"));
+    assert_eq!([&job, &other].map(|job| desk.wait(job)), [143, 143]);
     let jobs = desk.done("jobs --json");
     assert!(jobs.contains("\"jobs\":[]"), "nothing half done: {jobs}");
     wait_for("no sleeper", || desk.count(&format!("sleep {}", LONG.as_secs())) == 0);
@@ -55,7 +53,8 @@ pub(crate) fn full_disk(ground: Ground) {
     let busy = desk.submit(&format!("--home n2 -- sleep {}", LONG.as_secs()));
     desk.wait_for_state(&busy, "running");
     let stuck = desk.submit("--array 0-19 -- true");
-    assert_eq!(desk.wait(&desk.submit("--home any -- true")), 0, "the other node has room");
+    let colleague = desk.of(User::Colleague);
+    assert_eq!(colleague.wait(&colleague.submit("--home any -- true")), 0, "the other node has room");
     desk.done(&format!("cancel {busy} {stuck}"));
     desk.node().run(&["rm", &format!("{records}/ballast")]).unwrap();
     // There is room for the record now, and not for all of the output: the status comes through.
@@ -65,19 +64,22 @@ pub(crate) fn full_disk(ground: Ground) {
 }
 
 pub(crate) fn batches(ground: Ground) {
-    let desk = Desk::new(ground, 1);
+    Desk::new(ground, 1).for_both(batches_of);
+}
+
+fn batches_of(desk: &Desk) {
     let lines = "# a comment\necho one\n\necho two; exit 3\necho $HOMING_TASK three | tr a-z A-Z\n";
-    desk.node().write_file("/tmp/lines", lines.as_bytes()).unwrap();
-    let job = desk.submit("--batch /tmp/lines --at-most 2");
+    desk.write("lines", lines);
+    let job = desk.submit("--batch lines --at-most 2");
     assert_eq!(desk.wait(&job), 3);
     for (index, (text, code)) in [("one", 0), ("two", 3), ("2 THREE", 0)].into_iter().enumerate() {
         assert_eq!(desk.homing(&format!("logs {job}_{index}")).text(), text);
         assert_eq!(desk.wait(&format!("{job}_{index}")), code);
     }
     let file = "name = \"render\"\ncommand = [\"sh\", \"-c\", \"pwd; echo $MODE $HOMING_TASK; exit 2\"]\narray = \"5-6%1\"\nworkdir = \"/tmp\"\nhome = \"any\"\nretries = 1\nenv = { MODE = \"fast\" }\n";
-    desk.node().write_file("/tmp/render.toml", file.as_bytes()).unwrap();
-    let job = desk.submit("/tmp/render.toml");
+    desk.write("render.toml", file);
+    let job = desk.submit("render.toml");
     assert_eq!(desk.wait("render"), 2);
-    assert_eq!(desk.homing(&format!("logs {job}_6")).text(), "/tmp\nfast 6");
+    assert_eq!(desk.homing(&format!("logs --last {job}_6")).text(), "/tmp\nfast 6");
     assert_eq!(desk.row(&format!("{job}_6"))["attempt"], 1);
 }

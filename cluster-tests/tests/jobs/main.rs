@@ -1,4 +1,6 @@
 //! Submitted jobs on real agents: each output and each status is compared with a run without homing.
+//!
+//! Two ordinary users share each cluster. Both run the same scenario at once, or the second has a job that must not be disturbed.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::env;
@@ -11,15 +13,23 @@ use cluster_tests::support::{is_full, on_grounds};
 mod deaths;
 mod desk;
 mod files;
+mod guards;
 mod numbers;
 mod order;
 mod plain;
 mod servers;
+mod streams;
 
 fn main() -> ExitCode {
-    let tests: [Test; 17] = [
+    let tests: [Test; 23] = [
         ("a_job_runs_as_if_its_owner_had_started_it", plain::as_its_owner),
         ("output_is_kept_and_followed", plain::output),
+        ("a_job_opens_its_standard_streams_by_name", streams::by_name),
+        ("no_output_of_a_job_is_overwritten", streams::not_overwritten),
+        ("kept_output_has_a_share_for_each_user", guards::output_share),
+        ("a_job_inherits_no_descriptor_of_the_agent", guards::descriptors),
+        ("text_of_users_reaches_no_terminal_unescaped", guards::escaping),
+        ("run_and_pin_report_the_limit_of_managed_processes", guards::managed_share),
         ("a_job_moves_like_any_process", plain::moves),
         ("no_death_of_an_agent_loses_a_job", deaths::agents),
         ("a_killed_parent_takes_its_program_with_it", deaths::parents),

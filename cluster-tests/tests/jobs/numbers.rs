@@ -9,27 +9,27 @@ use crate::desk::Desk;
 pub(crate) fn twins(ground: Ground) {
     let desk = Desk::new(ground, 1);
     let homing = homing().unwrap().display().to_string();
-    let as_root = |line: &str| desk.run_as(User::Root, &format!("{homing} {line}"));
+    let (id, colleague) = (desk.user.id(), desk.of(User::Colleague));
     // The first free pid, which the kernel gives to the next process unless somebody else is faster.
     let script = format!(
         "n=2; while [ -e /proc/$n ]; do n=$((n+1)); done; echo $((n-1)) >/proc/sys/kernel/ns_last_pid\n\
-         {homing} run -- sleep 4301 </dev/null >/dev/null 2>&1 &\necho $!\n"
+         setpriv --reuid {id} --regid {id} --clear-groups {homing} run -- sleep 4301 </dev/null >/dev/null 2>&1 &\necho $!\n"
     );
     desk.node().write_file("/tmp/twin", script.as_bytes()).unwrap();
     let number: u64 = desk.run_as(User::Root, "sh /tmp/twin").text().parse().unwrap();
     assert!(number < 60, "so many jobs would take long: {number}");
     for _ in 1..number {
-        assert_eq!(as_root("submit -- true").code, 0);
+        colleague.submit("-- true");
     }
-    assert_eq!(as_root("submit -- sleep 4302").text(), number.to_string());
+    assert_eq!(desk.homing("submit -- sleep 4302").text(), number.to_string());
     desk.wait_for_state(&number.to_string(), "running");
-    wait_for("the process", || as_root("ps").text().contains("sleep 4301"));
+    wait_for("the process", || desk.homing("ps").text().contains("sleep 4301"));
 
     let (job, process) = (format!("job {number}, sleep 4302"), format!("process {number}, sleep 4301"));
-    let told = as_root(&format!("kill -s cont {number}"));
+    let told = desk.homing(&format!("kill -s cont {number}"));
     assert_eq!((told.code, told.text().as_str()), (0, ""), "a script reads nothing new");
     assert_eq!(String::from_utf8_lossy(&told.errors).trim(), job);
-    let mut terminal = desk.node().terminal(User::Root).unwrap();
+    let mut terminal = desk.node().terminal(desk.user).unwrap();
     for (answer, reply, left) in [("n", "nothing was done", 1), ("y", job.as_str(), 0)] {
         terminal.begin(&format!("{homing} kill {number}"));
         let question = terminal.wait_text("Do you mean the job? [y/N] ").unwrap();
@@ -39,7 +39,7 @@ pub(crate) fn twins(ground: Ground) {
         wait_for("its end", || desk.count("sleep 4302") == left);
         assert_eq!(desk.count("sleep 4301"), 1);
     }
-    let told = as_root(&format!("kill --pid {number}"));
+    let told = desk.homing(&format!("kill --pid {number}"));
     assert_eq!((told.code, String::from_utf8_lossy(&told.errors).trim()), (0, process.as_str()));
     wait_for("its end", || desk.count("sleep 4301") == 0);
     assert!(desk.refused(3, &format!("kill --pid {number}")).contains("there is none"));
@@ -49,6 +49,7 @@ pub(crate) fn twins(ground: Ground) {
 /// What a job has made root's, its owner does not signal, neither by kill(1) nor by homing.
 pub(crate) fn others(ground: Ground) {
     let desk = Desk::new(ground, 1);
+    let bystander = desk.start_bystander();
     // A file system of its own, since the node's lets nobody become another user.
     let node = desk.node();
     node.run(&["mkdir", "/tmp/bin"]).unwrap();
@@ -63,4 +64,5 @@ pub(crate) fn others(ground: Ground) {
     assert_eq!(desk.wait(&job), 143);
     wait_for("the end of his own", || desk.count("sleep 4312") == 0);
     assert_eq!(desk.count("sleep 4311"), 1, "it is root's");
+    bystander.finish(&desk);
 }

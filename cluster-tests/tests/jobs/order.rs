@@ -8,18 +8,20 @@ use cluster_tests::support::{PATIENCE, wait_for};
 use crate::desk::Desk;
 
 pub(crate) fn arrays(ground: Ground) {
-    let desk = Desk::new(ground, 1);
+    Desk::new(ground, 1).for_both(arrays_of);
+}
+
+fn arrays_of(desk: &Desk) {
     // Each task tells when it begins and ends; an index too many at a time would be seen.
-    let task =
-        "echo + >>/tmp/trace; echo index $HOMING_TASK; sleep 0.1; echo - >>/tmp/trace; [ $HOMING_TASK != 4 ]";
-    desk.node().write_file("/tmp/task", task.as_bytes()).unwrap();
-    desk.node().write_file("/tmp/trace", b"").unwrap();
-    let job = desk.submit("--array 0-7%2 -- sh /tmp/task");
+    let task = "echo + >>trace; echo index $HOMING_TASK; sleep 0.1; echo - >>trace; [ $HOMING_TASK != 4 ]";
+    desk.write("task", task);
+    desk.write("trace", "");
+    let job = desk.submit("--array 0-7%2 -- sh task");
     let after = desk.submit(&format!("--after {job} -- true"));
-    let anyway = desk.submit(&format!("--after-any {job} -- cp /tmp/trace /tmp/seen"));
+    let anyway = desk.submit(&format!("--after-any {job} -- cp trace seen"));
     assert!(desk.row(&anyway)["note"].as_str().unwrap().contains(&format!("job {job}")));
     assert_eq!(desk.wait(&job), 1, "one of them fails");
-    let trace = desk.file("/tmp/trace");
+    let trace = desk.file("trace");
     let (mut now, mut most) = (0, 0);
     for line in trace.lines() {
         now += if line == "+" { 1 } else { -1 };
@@ -33,25 +35,27 @@ pub(crate) fn arrays(ground: Ground) {
     }
     assert_eq!(desk.wait(&after), 143);
     assert_eq!(desk.wait(&anyway), 0);
-    assert_eq!(desk.file("/tmp/seen"), trace, "it ran when all was over");
+    assert_eq!(desk.file("seen"), trace, "it ran when all was over");
 
     assert!(desk.refused(2, &format!("hold {job}_3")).contains("whole jobs"));
 
-    let twice = "echo begin; until [ -e /tmp/go ]; do sleep 0.01; done; echo x | tee -a /tmp/tries; [ $(wc -l </tmp/tries) = 3 ]";
-    desk.node().write_file("/tmp/twice", twice.as_bytes()).unwrap();
-    desk.node().write_file("/tmp/tries", b"").unwrap();
-    let job = desk.submit("--retries 5 -- sh /tmp/twice");
+    let twice =
+        "echo begin; until [ -e go ]; do sleep 0.01; done; echo x | tee -a tries; [ $(wc -l <tries) = 3 ]";
+    desk.write("twice", twice);
+    desk.write("tries", "");
+    let job = desk.submit("--retries 5 -- sh twice");
     let follower = desk.start_homing(&format!("logs -f {job}"));
     follower.wait_for_output(PATIENCE, |output| output == b"begin\n").unwrap();
-    desk.node().write_file("/tmp/go", b"").unwrap();
+    desk.write("go", "");
     let followed = follower.finish(PATIENCE).unwrap().text();
     assert_eq!(followed, "begin\nx\nbegin\nx\nbegin\nx", "each attempt is read to its end");
     assert_eq!(desk.wait(&job), 0);
-    assert_eq!((desk.file("/tmp/tries").lines().count(), desk.row(&job)["attempt"].as_u64()), (3, Some(2)));
+    assert_eq!((desk.file("tries").lines().count(), desk.row(&job)["attempt"].as_u64()), (3, Some(2)));
 
-    let job = desk.submit("--time-limit 300ms -- sleep 4243");
+    let sleeper = format!("sleep 4243.{}", desk.user.id());
+    let job = desk.submit(&format!("--time-limit 300ms -- {sleeper}"));
     assert_eq!(desk.wait(&job), 124);
-    assert_eq!(desk.count("sleep 4243"), 0);
+    assert_eq!(desk.count(&sleeper), 0);
 }
 
 /// A node has fewer processes than an array wants at a time: its tasks begin one after the other, and none is given up.
@@ -61,12 +65,15 @@ pub(crate) fn crowds(ground: Ground) {
     let threads = fs::read_dir(format!("/proc/{agent}/task")).unwrap().count();
     let group = Group::new(Limit::Pids(u32::try_from(threads).unwrap() + 32)).unwrap();
     group.take(agent).unwrap();
-    let job = desk.submit("--array 0-39 --cpus 0 -- sleep 1");
-    assert_eq!(desk.wait(&job), 0, "{}", desk.logs());
+    desk.for_both(|desk| {
+        let job = desk.submit("--array 0-19 --cpus 0 -- sleep 1");
+        assert_eq!(desk.wait(&job), 0, "{}", desk.logs());
+    });
 }
 
 pub(crate) fn control(ground: Ground) {
     let desk = Desk::new(ground, 1);
+    let bystander = desk.start_bystander();
     let cores = desk.row_of_node();
     // Everything is busy, so that the next one waits.
     let busy = desk.submit(&format!("--cpus {cores} -- sleep 4244"));
@@ -125,6 +132,7 @@ pub(crate) fn control(ground: Ground) {
     desk.done(&format!("cancel {leaves}"));
     assert_eq!([deaf, leaves, late].map(|job| desk.wait(&job)), [143, 143, 124]);
     assert_eq!(desk.count("/tmp/deaf"), 0);
+    bystander.finish(&desk);
 }
 
 impl Desk {

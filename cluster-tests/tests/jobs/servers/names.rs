@@ -7,6 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use cluster_tests::history::Action;
+use cluster_tests::lab::User;
 use cluster_tests::support::Chance;
 
 use super::FIRST;
@@ -108,7 +109,8 @@ fn ask(stage: &Stage<'_>, name: &str, wish: &Wish, chance: &mut Chance) -> Recor
         }
         Wish::Look => &["jobs", name, "--json"],
     };
-    stage.ask(order, args, chance)
+    // Names are per user, so the clients that compete for them are one user.
+    stage.ask(User::Worker, order, args, chance)
 }
 
 /// What an answer says about a name; none if it says nothing. What a submission without an answer has done is seen only

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use cluster_tests::lab::{Finished, Lab, LabNode, kill};
+use cluster_tests::lab::{Finished, Lab, LabNode, User, kill};
 use cluster_tests::support::{Chance, wait_for};
 
 use super::names::Wish;
@@ -101,11 +101,11 @@ impl<'a> Stage<'a> {
     }
 
     /// Has some server do something for a client.
-    pub(super) fn ask(&self, order: Order, args: &[&str], chance: &mut Chance) -> Record {
+    pub(super) fn ask(&self, user: User, order: Order, args: &[&str], chance: &mut Chance) -> Record {
         let at = chance.below(self.places.len());
         let deaths = || self.places[at].deaths.load(Ordering::SeqCst);
         let (before, begun) = (deaths(), self.now());
-        let answer = match ask(&self.lab.nodes()[at], args) {
+        let answer = match ask_as(user, &self.lab.nodes()[at], args) {
             Some(Finished { code: 0, output, .. }) => {
                 Answer::Done(String::from_utf8_lossy(&output).trim().to_owned())
             }
@@ -137,9 +137,13 @@ impl<'a> Stage<'a> {
     }
 }
 
-/// Runs `homing` at a node; none if it does not end in time.
+/// Runs `homing` at a node as root; none if it does not end in time.
 pub(super) fn ask(node: &LabNode, args: &[&str]) -> Option<Finished> {
-    node.start_homing(args).and_then(|order| order.finish(ORDER_MAX)).ok()
+    ask_as(User::Root, node, args)
+}
+
+fn ask_as(user: User, node: &LabNode, args: &[&str]) -> Option<Finished> {
+    node.start_homing_as(user, args).and_then(|order| order.finish(ORDER_MAX)).ok()
 }
 
 /// Exit codes that say that nothing was done: failed, senseless, not found, not allowed, refused.

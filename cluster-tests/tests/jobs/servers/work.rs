@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use cluster_tests::lab::Lab;
+use cluster_tests::lab::{Lab, User};
 use cluster_tests::support::Chance;
 
 use super::stage::{Order, Record, Stage};
@@ -28,7 +28,12 @@ pub(super) fn submit(stage: &Stage<'_>, client: usize, mut chance: Chance) -> Ve
         let home: &[&str] = if chance.below(4) == 0 { &[] } else { &["--home", "any"] };
         let (order, fails) = (Order::Work { tag: tag.clone(), fails }, fails.to_string());
         let program: &[&str] = &["--retries", "2", "--", "bash", TASK, &fails, &tag];
-        records.push(stage.ask(order, &[&["submit"], home, program].concat(), &mut chance));
+        records.push(stage.ask(
+            User::ORDINARY[client % 2],
+            order,
+            &[&["submit"], home, program].concat(),
+            &mut chance,
+        ));
     }
     records
 }

@@ -1,0 +1,64 @@
+//! The standard streams of a job, and the files that they go to.
+
+use cluster_tests::lab::Ground;
+
+use crate::desk::Desk;
+
+pub(crate) fn by_name(ground: Ground) {
+    Desk::new(ground, 1).for_both(|desk| {
+        desk.write(
+            "names",
+            "cat /dev/stdin; echo result >>/dev/stdout; echo note >>/dev/stderr; echo 1 >>/dev/fd/1",
+        );
+        for (flags, output, errors) in [
+            ("", "result\n1\n", "note\n"),
+            ("--stdout /dev/stdout --stderr /dev/stderr", "result\n1\n", "note\n"),
+            ("--stderr /dev/stdout", "result\nnote\n1\n", ""),
+        ] {
+            let job = desk.submit(&format!("--cpus 0 {flags} -- sh -e names"));
+            let (status, logs) = (desk.wait(&job), desk.homing(&format!("logs -q {job}")));
+            let texts = [&logs.output, &logs.errors].map(|bytes| String::from_utf8_lossy(bytes));
+            assert_eq!((status, &*texts[0], &*texts[1]), (0, output, errors), "{flags}");
+        }
+    });
+}
+
+pub(crate) fn not_overwritten(ground: Ground) {
+    Desk::new(ground, 1).for_both(|desk| {
+        retries(desk);
+        one_file_by_two_names(desk);
+        assert!(desk.refused(2, "submit --array 0-3 --stdout 100%%a -- true").contains("%a"));
+        desk.write("data", "precious\n");
+        let job = desk.submit("--cpus 0 --stdin data --stdout ./data -- sort");
+        assert_eq!((desk.wait(&job), desk.file("data").as_str()), (125, "precious\n"));
+        assert_eq!(
+            desk.wait(&desk.submit("--cpus 0 --stdout /dev/null -- true")),
+            0,
+            "its input is that, too"
+        );
+    });
+}
+
+fn retries(desk: &Desk) {
+    desk.write("third", "echo attempt $HOMING_ATTEMPT; [ $HOMING_ATTEMPT = 2 ]");
+    desk.write("retry.log", "from an earlier job\n");
+    let jobs = ["--stdout retry.log", ""]
+        .map(|flag| desk.submit(&format!("--cpus 0 --retries 2 {flag} -- sh third")));
+    assert_eq!(jobs.each_ref().map(|job| desk.wait(job)), [0, 0]);
+    let all = "attempt 0\nattempt 1\nattempt 2\n";
+    assert_eq!(desk.file("retry.log"), all);
+    let logs = desk.homing(&format!("logs {}", jobs[1]));
+    assert_eq!(String::from_utf8_lossy(&logs.output), all);
+    assert!(String::from_utf8_lossy(&logs.errors).contains("tried again: attempt 2"), "{logs:?}");
+    assert_eq!(desk.done(&format!("logs --last {}", jobs[1])), "attempt 2");
+}
+
+fn one_file_by_two_names(desk: &Desk) {
+    assert_eq!(desk.run_as(desk.user, "ln -s both.log link.log").code, 0);
+    for name in ["./both.log", "link.log", "/dev/stdout"] {
+        let job = desk.submit(&format!(
+            "--cpus 0 --stdout both.log --stderr {name} -- sh -c 'echo the result; echo note >&2'"
+        ));
+        assert_eq!((desk.wait(&job), desk.file("both.log").as_str()), (0, "the result\nnote\n"), "{name}");
+    }
+}
