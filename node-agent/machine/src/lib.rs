@@ -15,3 +15,4 @@ pub mod losses;
 pub mod mark;
 pub mod proc;
 pub mod sockets;
+pub mod user_files;

@@ -13,7 +13,7 @@ use rustix::time::{ClockId, clock_gettime};
 mod accounts;
 mod memory;
 
-pub use accounts::{groups_here, home_directory, is_in_group, user_id, user_name, user_names};
+pub use accounts::{groups_here, groups_of, home_directory, is_in_group, user_id, user_name, user_names};
 pub use memory::Memory;
 
 /// A process at one moment.

@@ -66,6 +66,21 @@ pub fn groups_here(uid: u32, gids: &[u32]) -> Vec<u32> {
     gids.iter().copied().filter(|gid| may_have(uid, *gid, &passwd, &groups)).collect()
 }
 
+/// Returns the groups that a user has after logging in.
+#[must_use]
+pub fn groups_of(uid: u32) -> Vec<u32> {
+    let Some(user) = account(|fields| fields.len() == 7 && fields[2].parse() == Ok(uid)) else {
+        return Vec::new();
+    };
+    let groups = fs::read_to_string("/etc/group").unwrap_or_default();
+    let others = groups.lines().filter_map(|line| {
+        let mut fields = line.split(':');
+        let gid = fields.nth(2)?;
+        fields.next()?.split(',').any(|member| member == user[0]).then_some(gid)
+    });
+    std::iter::once(&*user[3]).chain(others).filter_map(|gid| gid.parse().ok()).collect()
+}
+
 fn may_have(uid: u32, gid: u32, passwd: &str, groups: &str) -> bool {
     let named = groups.lines().filter_map(|line| {
         let mut fields = line.split(':');

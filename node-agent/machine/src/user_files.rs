@@ -1,0 +1,163 @@
+//! Safe access by root to paths that a user controls.
+//!
+//! A user can replace any part of such a path between two system calls, for example a directory by a symbolic link. So a
+//! path is resolved once, to a [`Handle`], and every check and every use goes through that descriptor. There are two ways
+//! to get one:
+//!
+//! - [`Handle::beneath`] stays below a directory and follows no link;
+//! - [`Handle::resolve_as`] follows links, with the permissions of a user.
+//!
+//! [`Credentials::apply`] runs any other file operation with those permissions.
+
+use std::fs::{self, File, Metadata, ReadDir};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2, readlinkat};
+
+mod credentials;
+
+pub use credentials::Credentials;
+
+/// An `O_PATH` descriptor: it refers to one file, whatever happens to its name, and has no effect on a FIFO or a device.
+#[derive(Debug)]
+pub struct Handle {
+    file: File,
+    metadata: Metadata,
+}
+
+impl Handle {
+    /// Opens a path that only root can change.
+    ///
+    /// # Errors
+    /// Those of open(2).
+    pub fn trusted(path: &Path) -> io::Result<Handle> {
+        Handle::open(CWD, path, OFlags::empty(), ResolveFlags::empty())
+    }
+
+    /// Opens a path below this directory. If its last component is a link, the handle refers to the link itself.
+    ///
+    /// # Errors
+    /// Those of openat2(2): ELOOP for a link among the directories, EXDEV for a path that leaves this directory.
+    pub fn beneath(&self, path: &Path) -> io::Result<Handle> {
+        Handle::open(self.as_fd(), path, OFlags::NOFOLLOW, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS)
+    }
+
+    /// Opens an absolute path, or one relative to this directory, as `user` would.
+    ///
+    /// Links such as `/proc/self/fd/N` are refused, since they would lead to the caller's own files.
+    ///
+    /// # Errors
+    /// Those of openat2(2) and of [`Credentials::apply`].
+    pub fn resolve_as(&self, user: &Credentials, path: &Path) -> io::Result<Handle> {
+        user.apply(|| Handle::open(self.as_fd(), path, OFlags::empty(), ResolveFlags::NO_MAGICLINKS))
+    }
+
+    /// Returns the file's attributes at the time when it was opened.
+    #[must_use]
+    pub fn metadata(&self) -> &Metadata {
+        &self.metadata
+    }
+
+    /// Returns whether both refer to the same inode.
+    #[must_use]
+    pub fn is_same_file(&self, other: &Handle) -> bool {
+        (self.metadata.dev(), self.metadata.ino()) == (other.metadata.dev(), other.metadata.ino())
+    }
+
+    /// Returns the content of this symbolic link.
+    ///
+    /// # Errors
+    /// Those of readlinkat(2).
+    pub fn link_target(&self) -> io::Result<PathBuf> {
+        Ok(std::ffi::OsString::from_vec(readlinkat(self, "", Vec::new())?.into_bytes()).into())
+    }
+
+    /// Lists this directory. Open its entries with [`Handle::beneath`], not by their paths.
+    ///
+    /// # Errors
+    /// Those of opendir(3).
+    pub fn entries(&self) -> io::Result<ReadDir> {
+        fs::read_dir(self.path())
+    }
+
+    /// Returns a path to this very file, for calls that take no descriptor. It is valid as long as the handle.
+    #[must_use]
+    pub fn path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
+    }
+
+    fn open(from: BorrowedFd<'_>, path: &Path, flags: OFlags, resolve: ResolveFlags) -> io::Result<Handle> {
+        let flags = flags | OFlags::PATH | OFlags::CLOEXEC;
+        let file = File::from(openat2(from, path, flags, Mode::empty(), resolve)?);
+        Ok(Handle { metadata: file.metadata()?, file })
+    }
+}
+
+impl AsFd for Handle {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+}
+
+impl From<Handle> for OwnedFd {
+    fn from(handle: Handle) -> OwnedFd {
+        handle.file.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::Permissions;
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use rustix::io::Errno;
+    use rustix::process::{getegid, geteuid, getgroups};
+
+    use super::*;
+
+    /// A directory with `private/file` and `link`, which leads to `private`.
+    fn tree() -> (tempfile::TempDir, Handle) {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        fs::create_dir(path.join("private")).unwrap();
+        fs::write(path.join("private/file"), "").unwrap();
+        fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
+        fs::set_permissions(path.join("private"), Permissions::from_mode(0o750)).unwrap();
+        symlink("private", path.join("link")).unwrap();
+        let top = Handle::trusted(path).unwrap();
+        (directory, top)
+    }
+
+    fn errno(result: io::Result<Handle>) -> Option<Errno> {
+        Errno::from_io_error(&result.err()?)
+    }
+
+    #[test]
+    fn a_path_beneath_a_directory_follows_no_link() {
+        let (_directory, top) = tree();
+        assert!(top.beneath("private/file".as_ref()).unwrap().metadata().is_file());
+        assert_eq!(top.beneath("link".as_ref()).unwrap().link_target().unwrap(), Path::new("private"));
+        assert_eq!(errno(top.beneath("link/file".as_ref())), Some(Errno::LOOP));
+        assert_eq!(errno(top.beneath("..".as_ref())), Some(Errno::XDEV));
+    }
+
+    #[test]
+    fn links_are_followed_with_the_permissions_of_the_user() {
+        if !geteuid().is_root() {
+            return;
+        }
+        let (_directory, top) = tree();
+        let own = || (geteuid(), getegid(), getgroups().unwrap());
+        let (before, file) = (own(), top.beneath("private/file".as_ref()).unwrap());
+        let stranger = Credentials { uid: 4242, gid: 4242, groups: Vec::new() };
+        let member = Credentials { groups: vec![getegid().as_raw()], ..stranger.clone() };
+        assert_eq!(errno(top.resolve_as(&stranger, "link/file".as_ref())), Some(Errno::ACCESS));
+        assert!(top.resolve_as(&member, "link/file".as_ref()).unwrap().is_same_file(&file));
+        assert_eq!(errno(top.resolve_as(&stranger, &file.path())), Some(Errno::LOOP));
+        assert_eq!(own(), before);
+    }
+}

@@ -1,0 +1,65 @@
+//! Running file operations with the permissions of a user.
+
+use std::io;
+
+use migration::sys::confine;
+use rustix::process::{Gid, Uid, getegid, geteuid, getgroups};
+use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+
+/// The IDs by which the kernel checks access to files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Credentials {
+    /// The user.
+    pub uid: u32,
+    /// The primary group.
+    pub gid: u32,
+    /// The supplementary groups.
+    pub groups: Vec<u32>,
+}
+
+impl Credentials {
+    /// Runs `work` with these effective IDs and without capabilities. Other threads are not affected.
+    ///
+    /// The real and saved IDs stay root's, so the user can neither signal nor trace the thread. `work` must not start a
+    /// thread or a process, which would inherit the IDs. As with any change of IDs, the kernel clears the thread's
+    /// parent-death signal. The process is not dumpable afterwards.
+    ///
+    /// # Errors
+    /// That of `work`; EPERM if the caller is neither root nor that user; EINVAL for the ID -1.
+    ///
+    /// # Panics
+    /// If the former IDs cannot be restored.
+    pub fn apply<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        if self.uid == geteuid().as_raw() {
+            return work();
+        }
+        // For setresuid(2), -1 means "unchanged".
+        if [self.uid, self.gid].iter().chain(&self.groups).any(|id| *id == u32::MAX) {
+            return Err(rustix::io::Errno::INVAL.into());
+        }
+        let (uid, gid, groups) = (geteuid(), getegid(), getgroups()?);
+        set_thread_groups(&self.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
+        let _restore = Restore { uid, gid, groups };
+        set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
+        set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
+        work()
+    }
+}
+
+/// Gives the thread its former IDs back when it is dropped.
+struct Restore {
+    uid: Uid,
+    gid: Gid,
+    groups: Vec<Gid>,
+}
+
+impl Drop for Restore {
+    fn drop(&mut self) {
+        set_thread_res_uid(None, self.uid, None)
+            .and_then(|()| set_thread_res_gid(None, self.gid, None))
+            .and_then(|()| set_thread_groups(&self.groups))
+            .expect("a thread may return to its saved IDs");
+        // The kernel has set the flag to fs.suid_dumpable. The call fails only for an invalid argument.
+        let _ = confine::not_dumpable();
+    }
+}
