@@ -46,14 +46,15 @@ impl LabNode {
         Ok(held)
     }
 
-    /// How many mounts it sees.
+    /// How many mounts it sees, apart from the directories of ports, which each user gets once and keeps.
     ///
     /// # Errors
     /// [`LabError::Process`] when the node has ended.
     pub fn mounts(&self) -> Result<usize, LabError> {
         let pid = self.init_pid();
         let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo"));
-        mounts.map(|text| text.lines().count()).map_err(|source| LabError::Process { pid, source })
+        let count = |text: String| text.lines().filter(|line| !line.contains(" /run/homing/port/")).count();
+        mounts.map(count).map_err(|source| LabError::Process { pid, source })
     }
 }
 

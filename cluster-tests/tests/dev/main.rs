@@ -12,6 +12,7 @@ use support::{Ground, eventually};
 use tempfile::TempDir;
 
 mod demo;
+mod ports;
 mod support;
 mod top;
 
@@ -23,6 +24,7 @@ fn main() -> ExitCode {
         .on_namespaces("a_killed_keeper_is_noticed_and_cleaned_up_after", keeper_killed)
         .on_namespaces("agents_may_die", agents_may_die)
         .on_namespaces("an_agent_that_serves_already_is_left_alone", serving_agent_is_left_alone)
+        .on_namespaces("an_ordinary_user_has_ports", ports::for_every_user)
         .on_namespaces("without_root_it_says_so", without_root)
         .on_namespaces("the_demo_ends_at_its_time_limit", demo::ends_at_its_time_limit)
         .on_namespaces("q_ends_the_demo_with_its_output", top::q_ends_the_demo_with_its_output)
@@ -146,6 +148,8 @@ fn serving_agent_is_left_alone() {
     let listed = ground.nodes();
     agent.kill().unwrap();
     agent.wait().unwrap();
+    // It is not mounted if the test runs in a mount namespace of its own.
+    let _ = migration::sys::namespaces::umount(&ground.run_dir().join("port/alone"));
     assert!(serves);
     assert_eq!(code, 1);
     assert!(dev.said().contains("an agent serves it already"), "{}", dev.said());

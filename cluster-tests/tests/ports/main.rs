@@ -4,12 +4,14 @@
 //! own in all six, a million messages are sent, and the clients run whose packages only that installs.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
+mod backlog;
 mod cases;
 mod clients;
 mod faults;
 mod flows;
 mod ground;
 mod names;
+mod users;
 mod ways;
 
 use std::process::ExitCode;
@@ -34,6 +36,13 @@ fn main() -> ExitCode {
         .on_namespaces("no_node_speaks_for_root_or_a_system_user", names::system_users)
         .on_namespaces("m17_a_queue_ends_with_its_maker_or_outlives_him", names::lifetimes)
         .on_namespaces("am2_nobody_serves_under_the_name_of_another", names::owners)
+        .on_namespaces("no_user_reaches_the_fifo_of_another", users::fifos_of_others)
+        .on_namespaces("a_stopped_worker_delays_only_its_user", users::stopped_worker)
+        .on_namespaces("each_user_has_a_share_of_the_names", users::shares_of_names)
+        .on_namespaces("a_full_directory_affects_only_its_user", users::full_directory)
+        .on_namespaces("no_accepted_connection_is_lost", backlog::nothing_accepted_is_lost)
+        .on_namespaces("idle_connections_keep_no_other_user_out", backlog::idle_connections_keep_nobody_out)
+        .on_namespaces("a_socket_replaced_by_rename_resets_nothing", backlog::replaced_by_rename)
         .on_namespaces("direct_ways_between_homes_end_with_an_error", ways::between_homes)
         .on_namespaces("flows_of_every_kind_are_shown", flows::of_every_kind)
         .on_namespaces("what_cannot_cross_resets_and_is_told", faults::refusals)

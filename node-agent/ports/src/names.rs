@@ -105,6 +105,11 @@ impl Name {
     pub fn path(&self) -> &Path {
         Path::new(&self.0)
     }
+
+    /// Returns the directory of the user or the service; for a name without a directory, the name itself.
+    pub(crate) fn first_component(&self) -> Name {
+        Name(self.0.split('/').next().unwrap_or(&self.0).to_owned())
+    }
 }
 
 impl TryFrom<String> for Name {

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::os::fd::AsFd;
 use std::str::FromStr;
 
+use machine::user_files::Credentials;
 use machine::{config, proc};
 use nix::sys::socket::{getsockopt, sockopt};
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,12 @@ impl User {
         let gid = proc::groups_here(self.uid, &[self.gid]).pop().unwrap_or(User::NOBODY.gid);
         let groups = &self.groups[..self.groups.len().min(GROUPS_MAX)];
         User { uid: self.uid, gid, groups: proc::groups_here(self.uid, groups) }
+    }
+}
+
+impl From<User> for Credentials {
+    fn from(User { uid, gid, groups }: User) -> Credentials {
+        Credentials { uid, gid, groups }
     }
 }
 

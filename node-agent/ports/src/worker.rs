@@ -3,17 +3,20 @@
 //! The kernel then checks that user's permissions, and `SO_PEERCRED` and `/proc` name him. No message passes through it: the
 //! relay keeps the sockets, and sends with the worker's credentials.
 
+use std::cell::RefCell;
+use std::collections::HashMap;
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::Stdio;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use migration::sys::{confine, messages, readiness};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 use rustix::net::{self, SocketAddrUnix, UCred};
-use rustix::process::{Gid, Pid, Uid};
+use rustix::process::{Gid, Pid, Signal, Uid, kill_process};
 use serde::{Deserialize, Serialize};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -46,9 +49,14 @@ pub(crate) struct Worker {
     socket: AsyncFd<OwnedFd>,
     /// How many errands it was given.
     errands: Mutex<u64>,
+    /// The queue of connections for each server.
+    connecting: RefCell<HashMap<FileId, Weak<Mutex<()>>>>,
     /// Not reaped while it is spoken for, so that its pid stays its own.
     _child: Child,
 }
+
+/// Device and inode.
+type FileId = (u64, u64);
 
 impl Worker {
     pub(crate) fn start(user: &User) -> io::Result<Worker> {
@@ -64,6 +72,7 @@ impl Worker {
             credentials: UCred { pid, uid: Uid::from_raw(user.uid), gid: Gid::from_raw(user.gid) },
             socket: readiness::readable(socket)?,
             errands: Mutex::new(0),
+            connecting: RefCell::default(),
             _child: child,
         })
     }
@@ -86,7 +95,7 @@ impl Worker {
         loop {
             let answer =
                 self.socket.async_io(Interest::READABLE, |socket| hear::<(u64, Option<i32>)>(socket));
-            match timeout(ANSWER_MAX, answer).await?? {
+            match timeout(ANSWER_MAX, answer).await.map_err(|_| self.kill())?? {
                 // Whoever had asked for that has given up.
                 ((number, _), _) if number != *errands => {}
                 ((_, Some(errno)), _) => return Err(io::Error::from_raw_os_error(errno)),
@@ -95,8 +104,26 @@ impl Worker {
         }
     }
 
-    /// Waits while the server's backlog is full; the kernel has no event for the end of that.
+    /// Ends a worker that does not answer, because its user has stopped it or a file system hangs. The next request for a
+    /// worker starts a new one.
+    fn kill(&self) -> io::Error {
+        // Both fail only if it has ended already. The shutdown makes it count as gone before the signal takes effect.
+        let _ = kill_process(self.credentials.pid, Signal::KILL);
+        let _ = net::shutdown(&self.socket, net::Shutdown::Both);
+        let user = machine::proc::user_name(self.credentials.uid.as_raw());
+        let text = format!(
+            "the process homing-port of {user} gave no answer for {} s and was killed",
+            ANSWER_MAX.as_secs()
+        );
+        io::Error::new(io::ErrorKind::TimedOut, text)
+    }
+
+    /// Waits while the server's backlog is full. The kernel has no event for the end of that, so the first connection in
+    /// the server's queue polls.
     pub(crate) async fn connect(&self, socket: &OwnedFd, file: &OwnedFd) -> io::Result<()> {
+        let server = rustix::fs::fstat(file)?;
+        let queue = self.queue((server.st_dev, server.st_ino));
+        let _first = queue.lock().await;
         let mut pause = Duration::from_millis(1);
         loop {
             match self.ask(Errand::Connect, &[socket, file]).await {
@@ -105,6 +132,14 @@ impl Worker {
             }
             pause = (pause * 2).min(PAUSE_MAX);
         }
+    }
+
+    fn queue(&self, server: FileId) -> Rc<Mutex<()>> {
+        let mut queues = self.connecting.borrow_mut();
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        let queue = queues.get(&server).and_then(Weak::upgrade).unwrap_or_default();
+        queues.insert(server, Rc::downgrade(&queue));
+        queue
     }
 }
 

@@ -1,8 +1,8 @@
 //! The nodes of `homing dev` and their agents, as one cluster with a throw-away authority.
 
-use std::fs::{DirBuilder, File, TryLockError};
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, SystemTime};
@@ -51,12 +51,13 @@ impl Cluster {
         let lock = lock(places.run())?;
         remains::sweep(places).map_err(|source| ClusterError::Sweep { root: places.root(), source })?;
         let files = Files(places.clone());
-        make_dir(&places.root(), 0o755)?;
+        make_dir(&places.root())?;
         // An agent that has served this machine before may have left its own directory there.
         let _ = std::os::unix::fs::symlink(places.node(&node_name(1)).ports(), places.ports());
         let switch = Switch::new()?;
         let uplink = Uplink::new(&switch)?;
         let numbers: Vec<u8> = (1..=count).collect();
+        numbers.iter().try_for_each(|&number| make_node_dir(places, &node_name(number)))?;
         write_states(places, &uplink, &numbers)?;
         let start = |number: u8| {
             let name = node_name(number);
@@ -91,7 +92,7 @@ impl Cluster {
         Ok(Cluster { first, others, _uplink: uplink, _switch: switch, files, _lock: lock })
     }
 
-    /// Waits until the first agent is connected to every other one, and both ends of each connection say so.
+    /// Waits until every agent is connected to every other one, and both ends of each connection say so.
     ///
     /// # Errors
     /// [`ClusterError::AgentEnded`] or [`ClusterError::Late`].
@@ -112,17 +113,16 @@ impl Cluster {
         }
     }
 
-    /// Counts the first node and those that are connected to it. Two agents that dial each other at the same time keep only
-    /// one of the connections, so the view of one end is not enough.
+    /// Counts the nodes that are connected to all others. Two agents that dial each other at the same time keep only one of
+    /// the connections, so the view of one end is not enough.
     async fn connected_nodes(&self) -> usize {
-        let (places, first) = (&self.files.0, node_name(1));
-        let mut connected = vec![first.clone()];
-        for (name, _) in &self.others {
-            if nodes_up(&places.node(name).agent_socket()).await.contains(&first) {
-                connected.push(name.clone());
-            }
+        let places = &self.files.0;
+        let others = self.others.iter().map(|(name, _)| places.node(name).agent_socket());
+        let mut connected = 0;
+        for socket in others.chain([places.socket().to_owned()]) {
+            connected += usize::from(nodes_up(&socket).await.len() > self.others.len());
         }
-        nodes_up(places.socket()).await.iter().filter(|name| connected.contains(name)).count()
+        connected
     }
 
     /// Which agents have ended since the last call, one sentence each.
@@ -190,7 +190,7 @@ pub enum ClusterError {
     Agent(#[source] io::Error),
     #[error("the agent of n1 has ended: {said}")]
     AgentEnded { said: String },
-    #[error("{up} of {count} nodes were up after {} s", READY_MAX.as_secs())]
+    #[error("{up} of {count} nodes were connected to all others after {} s", READY_MAX.as_secs())]
     Late { up: usize, count: usize },
 }
 
@@ -203,7 +203,7 @@ fn processors() -> f64 {
 /// Locks the run directory for as long as the file is open: one cluster per directory.
 fn lock(run: &Path) -> Result<File, ClusterError> {
     let failed = |source| ClusterError::Directory { path: run.to_owned(), source };
-    make_dir(run, 0o755)?;
+    make_dir(run)?;
     let directory = File::open(run).map_err(failed)?;
     match directory.try_lock() {
         Ok(()) => Ok(directory),
@@ -267,8 +267,21 @@ async fn nodes_up(socket: &Path) -> Vec<String> {
     view.nodes.iter().filter(|node| node.state == NodeState::Ok).map(|node| node.name.clone()).collect()
 }
 
-fn make_dir(path: &Path, mode: u32) -> Result<(), ClusterError> {
-    let made = DirBuilder::new().recursive(true).mode(mode).create(path);
+/// Makes the directory of a node. Every user must pass through it to reach the ports, so the log gets a mode of its own.
+fn make_node_dir(places: &Places, name: &str) -> Result<(), ClusterError> {
+    make_dir(&places.root().join(name))?;
+    let log = places.agent_log(name);
+    let made = File::options().create(true).append(true).mode(0o600).open(&log);
+    made.map(drop).map_err(|source| ClusterError::Directory { path: log, source })
+}
+
+/// Makes a directory that every user can enter, whatever the umask. One that exists keeps its mode.
+fn make_dir(path: &Path) -> Result<(), ClusterError> {
+    if path.is_dir() {
+        return Ok(());
+    }
+    let made =
+        fs::create_dir_all(path).and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o755)));
     made.map_err(|source| ClusterError::Directory { path: path.to_owned(), source })
 }
 

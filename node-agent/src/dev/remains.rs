@@ -57,6 +57,8 @@ pub(super) fn remove(places: &Places) -> io::Result<()> {
         other => other,
     };
     listener(&ports::control::socket(&places.node(&node_name(1)).ports())).into_iter().for_each(end);
+    // The mounts of the other nodes end with their namespaces.
+    ports::registrar::unmount_all(&places.node(&node_name(1)).ports());
     if places.ports().is_symlink() {
         fs::remove_file(places.ports())?;
     }

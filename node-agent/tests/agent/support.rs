@@ -103,6 +103,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
+        ports::registrar::unmount_all(&self.dir("run/port"));
     }
 }
 

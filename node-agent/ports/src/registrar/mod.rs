@@ -1,6 +1,6 @@
 //! The agent's part: it lists this node's ports, and keeps the relay running and told while the cluster has any.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -24,7 +24,14 @@ use crate::relay::Settings;
 use crate::users::Trust;
 
 pub(crate) mod directory;
+mod mounts;
+mod quota;
+mod scan;
 mod supervisor;
+pub(crate) mod tree;
+
+pub use mounts::unmount_all;
+pub use quota::{Excess, check_limits};
 
 /// The agent's hold on it.
 #[derive(Clone, Debug)]
@@ -78,7 +85,10 @@ impl Registrar {
         let watcher = watcher.and_then(readiness::readable).ok().map(Arc::new);
         // Nothing is told before it is known: an agent that restarts would take names and connections away.
         self.scan(top.clone(), watcher.clone()).await;
-        tokio::join!(self.keep_scanning(top, watcher), supervisor::run(&self, &orders, &listings, &notices));
+        tokio::join!(
+            self.keep_scanning(top, watcher, &notices),
+            supervisor::run(&self, &orders, &listings, &notices)
+        );
     }
 
     /// Takes in who the members are, this node among them.
@@ -119,8 +129,14 @@ impl Registrar {
     }
 
     /// No event tells that a server has begun to listen at its new file, or has died: so soon after a change, and then each second.
-    async fn keep_scanning(&self, top: PathBuf, watcher: Option<Arc<AsyncFd<OwnedFd>>>) {
+    async fn keep_scanning(
+        &self,
+        top: PathBuf,
+        watcher: Option<Arc<AsyncFd<OwnedFd>>>,
+        notices: &mpsc::Sender<Text>,
+    ) {
         let mut pause = SCAN_EVERY;
+        let mut last_seen: BTreeMap<Excess, Instant> = BTreeMap::new();
         loop {
             let change = async {
                 let Some(watcher) = &watcher else { return sleep(SCAN_EVERY).await };
@@ -135,19 +151,27 @@ impl Registrar {
                 (pause * 4).min(longest)
             };
             let began = Instant::now();
-            self.scan(top.clone(), watcher.clone()).await;
+            last_seen.retain(|_, at| at.elapsed() < EXCESS_REMEMBERED);
+            for excess in self.scan(top.clone(), watcher.clone()).await {
+                let text = format!("some ports are missing on other nodes: {excess}; remove unused ones");
+                if last_seen.contains_key(&excess) || notices.try_send(text.as_str().into()).is_ok() {
+                    last_seen.insert(excess, began);
+                }
+            }
             // Whoever changes files without a rest gets a part of a processor for it.
             sleep((began.elapsed() * 4).clamp(SCAN_SOON, SCAN_EVERY / 2)).await;
         }
     }
 
-    async fn scan(&self, top: PathBuf, watcher: Option<Arc<AsyncFd<OwnedFd>>>) {
+    /// Updates the listing, and returns the limits that were exceeded.
+    async fn scan(&self, top: PathBuf, watcher: Option<Arc<AsyncFd<OwnedFd>>>) -> BTreeSet<Excess> {
+        let listed = self.own.borrow().ports.clone();
         // A link may lead to a file system that does not answer.
-        if let Ok(ports) =
-            spawn_blocking(move || directory::scan(&top, watcher.as_deref().map(AsyncFd::get_ref))).await
-        {
-            self.revise(|listing| listing.ports = ports);
-        }
+        let scanned =
+            spawn_blocking(move || scan::scan(&top, watcher.as_deref().map(AsyncFd::get_ref), &listed));
+        let Ok(scan::Scan { ports, excesses }) = scanned.await else { return BTreeSet::new() };
+        self.revise(|listing| listing.ports = ports);
+        excesses
     }
 
     fn revise(&self, change: impl FnOnce(&mut Listing)) {
@@ -164,3 +188,6 @@ impl Registrar {
 const SCAN_EVERY: Duration = Duration::from_secs(1);
 const SCAN_NOTHING_EVERY: Duration = Duration::from_secs(30);
 const SCAN_SOON: Duration = Duration::from_millis(15);
+
+/// A limit is reported again only after it has been kept for this long.
+const EXCESS_REMEMBERED: Duration = Duration::from_secs(60);

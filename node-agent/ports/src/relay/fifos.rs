@@ -1,7 +1,7 @@
 //! FIFOs among the ports. Nothing tells which way a program opens one before the other end is open, so each has one direction: other
 //! nodes read one whose name ends in `.out`, and write any other. Nor does anything tell who opens it, so there it is its owner's alone.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use machine::user_files::{Credentials, Handle};
 use migration::sys::readiness;
 use rustix::fs::{CWD, Mode, OFlags, fstat, mkfifoat};
 use rustix::io::{Errno, ioctl_fionread};
@@ -26,7 +27,6 @@ use crate::end::{End, Read, Shape};
 use crate::names::{Name, Port};
 use crate::unix;
 use crate::users::User;
-use crate::worker::Errand;
 
 /// Makes the file that stands for one, and serves it.
 pub(super) fn mirror(relay: &Rc<Relay>, name: &Path, home: NodeId, port: &Port) -> io::Result<Served> {
@@ -64,8 +64,7 @@ struct Mirror {
 
 impl Mirror {
     fn make(&self) -> io::Result<OwnedFd> {
-        let (root, allowed) =
-            (&self.relay.settings.root, if is_read_afar(&self.port.name) { 0o400 } else { 0o200 });
+        let (root, allowed) = (&self.relay.settings.root, allowed_mode(&self.port.name));
         let draft = root.join(".fifo");
         // One is there only after a failure.
         let _ = fs::remove_file(&draft);
@@ -106,27 +105,27 @@ impl Mirror {
     }
 
     async fn open(&self) -> io::Result<Stream> {
-        self.relay.open(self.home, Opening::Fifo(self.port.name.clone())).await
+        let (name, uid) = (&self.port.name, self.port.uid);
+        let mut stream = self.relay.open(self.home, Opening::OwnedFifo { name: name.clone(), uid }).await?;
+        if let Ok(Some(((), _))) = stream.1.frames.recv().await {
+            return Ok(stream);
+        }
+        // An older relay has dropped the stream. On a link that has ended this fails, so no other relay gets the request.
+        stream.1.link.open(Opening::Fifo(name.clone())).await
     }
 }
 
-/// The home's part.
-pub(super) async fn answer(relay: &Rc<Relay>, name: &Name, mut stream: Stream) {
+/// The home's part. `uid` is the owner of the mirror, which an older relay does not send.
+pub(super) async fn answer(relay: &Rc<Relay>, name: &Name, uid: Option<u32>, mut stream: Stream) {
     let port = format!("{}/{name}", relay.settings.node_name);
     let served = async {
-        home::await_listing(relay, name).await?;
-        let path = relay.settings.root.join(&port);
-        let owner = path.symlink_metadata().map(|file| User {
-            uid: file.uid(),
-            gid: file.gid(),
-            groups: Vec::new(),
-        })?;
-        let ticket = relay.admit(relay.tickets.traffic(port.clone()), &stream.1.link.node.name, &owner)?;
-        let [file] = ticket.worker.ask(Errand::Locate(path.into()), &[]).await?;
-        let found = File::from(file.try_clone()?).metadata()?;
-        if !found.file_type().is_fifo() || found.uid() != owner.uid {
-            return Err(io::Error::other("it is no FIFO any more"));
-        }
+        let is_meant = |port: &Port| port.is_fifo() && uid.is_none_or(|uid| uid == port.uid);
+        let listed = home::await_listing(relay, name, is_meant).await?;
+        let owner = User { uid: listed.uid, gid: listed.gid, groups: Vec::new() };
+        let _ticket = relay
+            .admit_in_turn(relay.tickets.traffic(port.clone()), &stream.1.link.node.name, &owner)
+            .await?;
+        let file = locate(relay, name, &owner.here().into())?;
         if !is_read_afar(name) {
             return deliver_all(&file, &mut stream).await;
         }
@@ -140,6 +139,20 @@ pub(super) async fn answer(relay: &Rc<Relay>, name: &Name, mut stream: Stream) {
         Ok(())
     };
     served.await.unwrap_or_else(|error| relay.complain(&port, &error));
+}
+
+/// Finds a FIFO of this node, without following links, and checks that it is `owner`'s and that `owner` may open it.
+fn locate(relay: &Relay, name: &Name, owner: &Credentials) -> io::Result<OwnedFd> {
+    let top = Handle::trusted(&relay.settings.root.join(&relay.settings.node_name))?;
+    let file = owner.apply(|| top.beneath(name.path()))?;
+    let found = file.metadata();
+    if !found.file_type().is_fifo() || found.uid() != owner.uid {
+        return Err(io::Error::other("the FIFO was replaced by another file"));
+    }
+    if found.mode() & allowed_mode(name) == 0 {
+        return Err(Errno::ACCESS.into());
+    }
+    Ok(file.into())
 }
 
 /// Their writer has not waited for a reader, so what one reader leaves waits for the next.
@@ -209,6 +222,11 @@ async fn until<T>(file: &OwnedFd, look: impl Fn() -> Result<Option<T>, Errno>) -
 
 fn open(file: &OwnedFd, access: OFlags) -> Result<OwnedFd, Errno> {
     rustix::fs::open(unix::path_of(file), access | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
+}
+
+/// The one permission that other nodes use.
+fn allowed_mode(name: &Name) -> u32 {
+    if is_read_afar(name) { 0o400 } else { 0o200 }
 }
 
 fn is_read_afar(name: &Name) -> bool {

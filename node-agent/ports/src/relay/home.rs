@@ -4,11 +4,13 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
 use machine::proc;
 use machine::sockets::{self, Open};
+use rustix::fs::fstat;
 use rustix::net::SocketAddrUnix;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -21,7 +23,8 @@ use super::protocol::Opening;
 use super::ticket::Ticket;
 use crate::control::{Client, Usage};
 use crate::end::{End, Shape};
-use crate::names::{Kind, Name};
+use crate::names::{Kind, Name, Port};
+use crate::registrar::tree::Tree;
 use crate::unix;
 use crate::users::{Party, User};
 use crate::worker::Errand;
@@ -31,16 +34,17 @@ pub(super) async fn answer(relay: Rc<Relay>, opening: Opening, mut stream: Strea
         Opening::Connect { name, kind, client, has_address } => {
             let (line, port) = (Line::new(stream), format!("{}/{name}", relay.settings.node_name));
             let joined = async {
-                let ticket = relay.admit(relay.tickets.traffic(port.clone()), line.node(), &client.user)?;
-                let [file] =
-                    ticket.worker.ask(Errand::Locate(relay.settings.root.join(&port).into()), &[]).await?;
-                await_listing(&relay, &name).await?;
+                let traffic = relay.tickets.traffic(port.clone());
+                let mut ticket = relay.admit_in_turn(traffic, line.node(), &client.user).await?;
                 let socket = unix::socket(kind)?;
                 if has_address {
                     // The kernel chooses one, to which the server can reply.
                     rustix::net::bind(&socket, &SocketAddrUnix::new_unnamed())?;
                 }
-                join(socket, kind, &file, (client, line), ticket).await
+                name_client(&socket, client, &line, &mut ticket)?;
+                connect(&socket, &relay.settings.root.join(&port), &name, &ticket).await?;
+                Junction::start(Rc::new(End::new(socket, Shape::Socket(kind))?), line, ticket, Role::SERVER);
+                io::Result::Ok(())
             };
             joined.await.unwrap_or_else(|error| relay.complain(&port, &error));
         }
@@ -56,16 +60,49 @@ pub(super) async fn answer(relay: Rc<Relay>, opening: Opening, mut stream: Strea
                 }
             }
         }
-        Opening::Fifo(name) => super::fifos::answer(&relay, &name, stream).await,
+        Opening::Fifo(name) => super::fifos::answer(&relay, &name, None, stream).await,
+        Opening::OwnedFifo { name, uid } => {
+            if stream.0.frames.send(&(), &[]).await.is_ok() {
+                super::fifos::answer(&relay, &name, Some(uid), stream).await;
+            }
+        }
         Opening::Right { .. } | Opening::KnowsWays => {}
     }
 }
 
-/// Not every socket that a link leads to is a port. The other node may have heard of a new one before this relay has.
-pub(super) async fn await_listing(relay: &Relay, name: &Name) -> io::Result<()> {
+/// Connects `socket` to the port at `path` with the client's permissions.
+async fn connect(socket: &OwnedFd, path: &Path, name: &Name, ticket: &Ticket) -> io::Result<()> {
+    let mut refused_by = None;
+    loop {
+        let [file] = ticket.worker.ask(Errand::Locate(path.into()), &[]).await?;
+        let found = fstat(&file)?;
+        if let Some(former) = refused_by.as_ref().map(fstat).transpose()?
+            && (former.st_dev, former.st_ino) == (found.st_dev, found.st_ino)
+        {
+            return Err(rustix::io::Errno::CONNREFUSED.into());
+        }
+        // Not every socket that a link leads to is a port.
+        await_listing(&ticket.relay, name, |port| port.uid == found.st_uid).await?;
+        match ticket.worker.connect(socket, &file).await {
+            // The server may have renamed a new socket over this one since it was looked up.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => refused_by = Some(file),
+            connected => return connected,
+        }
+    }
+}
+
+/// Returns a port of this node once it `matches`. The other node may have received a listing before this relay has.
+pub(super) async fn await_listing(
+    relay: &Relay,
+    name: &Name,
+    matches: impl Fn(&Port) -> bool,
+) -> io::Result<Port> {
     let listed = async {
-        while !relay.nodes.lists(relay.settings.node_id, name) {
-            sleep(LOOK_AGAIN).await
+        loop {
+            match relay.nodes.port(relay.settings.node_id, name).filter(&matches) {
+                Some(port) => return port,
+                None => sleep(LOOK_AGAIN).await,
+            }
         }
     };
     timeout(LISTED_WITHIN, listed).await.map_err(|_| io::Error::other("it is no port"))
@@ -79,10 +116,15 @@ pub(super) async fn join(
     (client, line): (Party, Line),
     mut ticket: Ticket,
 ) -> io::Result<()> {
-    // Before the server can ask; and the node is the one that has proved it.
-    ticket.name_client(rustix::fs::fstat(&socket)?.st_ino, Party { node: line.node().into(), ..client });
+    name_client(&socket, client, &line, &mut ticket)?;
     ticket.worker.connect(&socket, file).await?;
     Junction::start(Rc::new(End::new(socket, Shape::Socket(kind))?), line, ticket, Role::SERVER);
+    Ok(())
+}
+
+/// Records the client before the server can ask for it, with the node that the link has authenticated.
+fn name_client(socket: &OwnedFd, client: Party, line: &Line, ticket: &mut Ticket) -> io::Result<()> {
+    ticket.name_client(fstat(socket)?.st_ino, Party { node: line.node().into(), ..client });
     Ok(())
 }
 
@@ -94,6 +136,7 @@ pub(super) async fn usage(relay: &Relay) -> HashMap<Name, Usage> {
     let rates: Vec<_> = names.into_iter().map(rate).collect();
     let (top, afar) = (relay.settings.root.join(&node), relay.tickets.clients());
     let look = move || {
+        let Ok(mut tree) = Tree::open(&top) else { return HashMap::new() };
         let (sockets, holders) = (sockets::all(), holders(&node));
         let holder = |inode: u32| holders.get(&inode.into()).cloned();
         let client = |inode: u32| {
@@ -102,11 +145,8 @@ pub(super) async fn usage(relay: &Relay) -> HashMap<Name, Usage> {
                 .or_else(|| Some(Client { party: holder(inode)?, inode: inode.into(), bytes: None }))
         };
         let one = |(messages_per_s, name): (u64, Name)| {
-            let file = top
-                .join(name.path())
-                .metadata()
-                .map(|file| sockets::File::new(file.dev(), file.ino()))
-                .ok()?;
+            let file = tree.port(&name)?;
+            let file = sockets::File::new(file.metadata().dev(), file.metadata().ino());
             let ours: Vec<_> = sockets.iter().filter(|socket| socket.file == Some(file)).collect();
             let server =
                 ours.iter().max_by_key(|socket| socket.backlog).and_then(|socket| holder(socket.inode));

@@ -54,9 +54,11 @@ mod ledger;
 mod line;
 mod link;
 mod mirror;
+mod mirror_files;
 mod node_ports;
 mod nodes;
 mod outlet;
+mod places;
 mod protocol;
 mod splice;
 mod ticket;
@@ -162,7 +164,7 @@ async fn serve(settings: Settings) -> io::Result<()> {
     writeln!(io::stdout())?;
     tokio::select! {
             () = desk::serve(&relay, listener) => {}
-            () = mirror::keep(&relay) => {}
+            () = mirror_files::keep(&relay) => {}
             () = relay.accept_links() => {}
             () = relay.while_needed() => {}
             () = relay.dismissed.notified() => {}
@@ -213,7 +215,7 @@ impl Relay {
 
 /// Removes all that a relay makes; its socket last, by which the agent knows that something is left.
 fn sweep(settings: &Settings) -> io::Result<()> {
-    mirror::sweep(&settings.root)?;
+    mirror_files::sweep(&settings.root)?;
     // After a clean end they are not there.
     let _ = fs::remove_dir_all(own_ports(settings));
     let _ = fs::remove_file(control::socket(&settings.root));

@@ -17,7 +17,7 @@ use super::link::{Link, Stream};
 use super::protocol::Opening;
 use super::{Relay, home};
 use crate::control::{Member, ToRelay};
-use crate::names::{Listing, Name};
+use crate::names::{Listing, Name, Port};
 
 #[derive(Default)]
 pub(super) struct Nodes {
@@ -53,11 +53,14 @@ impl Node {
 }
 
 impl Nodes {
-    pub(super) fn lists(&self, node: NodeId, name: &Name) -> bool {
-        self.known
-            .borrow()
-            .get(&node)
-            .is_some_and(|node| node.listing.ports.iter().any(|port| port.name == *name))
+    /// Returns a port as its home lists it.
+    pub(super) fn port(&self, home: NodeId, name: &Name) -> Option<Port> {
+        self.known.borrow().get(&home)?.listing.ports.iter().find(|port| port.name == *name).cloned()
+    }
+
+    /// Returns whether the agent of a node answers.
+    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
+        self.known.borrow().get(&node).is_some_and(|node| node.member.distance.is_some())
     }
 
     pub(super) fn own_names(&self, me: NodeId) -> Vec<Name> {

@@ -21,8 +21,11 @@ pub(super) enum Opening {
     Usage,
     /// I know [`Frame::Way`]. A relay that does not drops this stream.
     KnowsWays,
-    /// A program has opened the mirror of your FIFO.
+    /// A program has opened the mirror of your FIFO. Sent only to a relay that does not know `OwnedFifo`.
     Fifo(Name),
+    /// The same, with the owner of the mirror, who must be that of the FIFO. It is acknowledged with `()`; an older relay
+    /// drops the stream.
+    OwnedFifo { name: Name, uid: u32 },
 }
 
 /// All others. A stream that ends without `Close` resets its connection.

@@ -10,6 +10,7 @@ use machine::proc::user_name;
 use tokio::task::spawn_local;
 
 use super::Relay;
+use super::places::{Place, Places, Pool};
 use crate::control::Client;
 use crate::users::{Party, User};
 use crate::worker::Worker;
@@ -21,8 +22,8 @@ pub(super) struct Ticket {
     pub(super) worker: Rc<Worker>,
     /// The same for rights, which may lead to any service of this node.
     bearer: User,
-    /// The client's.
-    uid: u32,
+    /// In the client's share.
+    place: Place,
     /// The socket for which `who` names the client.
     inode: Option<u64>,
     /// In both directions.
@@ -41,7 +42,7 @@ pub(super) struct Traffic {
 /// What is given out.
 #[derive(Default)]
 pub(super) struct Tickets {
-    by_user: RefCell<HashMap<u32, usize>>,
+    pub(super) places: Places,
     /// With the time at which each was last asked for.
     workers: RefCell<HashMap<User, (Rc<Worker>, Instant)>>,
     traffic: RefCell<HashMap<String, Rc<Traffic>>>,
@@ -60,6 +61,35 @@ impl Relay {
         node: &str,
         client: &User,
     ) -> io::Result<Ticket> {
+        self.admit_to(self.tickets.places.try_take(client.uid, Pool::Incoming)?, port, node, client)
+    }
+
+    /// The same, but waits while the user has no place: the client may have sent its data and gone.
+    pub(super) async fn admit_in_turn(
+        self: &Rc<Relay>,
+        port: Rc<Traffic>,
+        node: &str,
+        client: &User,
+    ) -> io::Result<Ticket> {
+        self.admit_to(self.await_place(client.uid, Pool::Incoming).await?, port, node, client)
+    }
+
+    /// Waits for a place, and reports it if none is free.
+    pub(super) async fn await_place(&self, uid: u32, pool: Pool) -> io::Result<Place> {
+        match self.tickets.places.try_take(uid, pool) {
+            Ok(place) => return Ok(place),
+            Err(full) => self.note(format!("connections to ports wait: {full}")),
+        }
+        self.tickets.places.take(uid, pool).await
+    }
+
+    fn admit_to(
+        self: &Rc<Relay>,
+        place: Place,
+        port: Rc<Traffic>,
+        node: &str,
+        client: &User,
+    ) -> io::Result<Ticket> {
         if !self.believes(node, client.uid) {
             let user = user_name(client.uid);
             return Err(io::Error::other(format!(
@@ -68,19 +98,19 @@ impl Relay {
             )));
         }
         let user = client.here();
-        self.ticket(port, client.uid, &user.clone(), user)
+        self.ticket(port, place, &user.clone(), user)
     }
 
     /// For a client of this node, and a server of `owner` at `home`.
     pub(super) fn send_off(
         self: &Rc<Relay>,
         port: Rc<Traffic>,
-        uid: u32,
+        place: Place,
         home: &str,
         owner: &User,
     ) -> io::Result<Ticket> {
         let bearer = if self.believes(home, owner.uid) { owner.clone() } else { User::NOBODY };
-        self.ticket(port, uid, owner, bearer)
+        self.ticket(port, place, owner, bearer)
     }
 
     fn believes(&self, node: &str, uid: u32) -> bool {
@@ -90,27 +120,19 @@ impl Relay {
     fn ticket(
         self: &Rc<Relay>,
         port: Rc<Traffic>,
-        uid: u32,
+        place: Place,
         speaker: &User,
         bearer: User,
     ) -> io::Result<Ticket> {
         let worker = self.tickets.worker(speaker)?;
-        let mut by_user = self.tickets.by_user.borrow_mut();
-        let count = by_user.entry(uid).or_default();
-        if *count >= PER_USER_MAX {
-            return Err(io::Error::other(format!(
-                "{} has {PER_USER_MAX} connections and rights to other nodes",
-                user_name(uid)
-            )));
-        }
-        *count += 1;
-        Ok(Ticket { relay: Rc::clone(self), port, worker, bearer, uid, inode: None, bytes: Rc::default() })
+        Ok(Ticket { relay: Rc::clone(self), port, worker, bearer, place, inode: None, bytes: Rc::default() })
     }
 }
 
 impl Ticket {
     pub(super) fn for_right(&self) -> io::Result<Ticket> {
-        self.relay.ticket(Rc::clone(&self.port), self.uid, &self.bearer, self.bearer.clone())
+        let place = self.relay.tickets.places.try_take(self.place.uid, self.place.pool)?;
+        self.relay.ticket(Rc::clone(&self.port), place, &self.bearer, self.bearer.clone())
     }
 
     /// He is named with the groups that he was admitted with.
@@ -142,7 +164,6 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         let tickets = &self.relay.tickets;
-        tickets.by_user.borrow_mut().entry(self.uid).and_modify(|count| *count -= 1);
         self.inode.and_then(|inode| tickets.clients.borrow_mut().remove(&inode));
     }
 }
@@ -190,12 +211,10 @@ impl Tickets {
             port.messages_per_s.set(port.messages.take());
             Rc::strong_count(port) > 1 || port.messages_per_s.get() > 0
         });
-        self.by_user.borrow_mut().retain(|_, count| *count > 0);
-        !self.by_user.borrow().is_empty()
+        self.places.tidy()
     }
 }
 
 const SHORT_BYTES: usize = 4096;
-const PER_USER_MAX: usize = 2000;
 const WORKERS_MAX: usize = 512;
 const WORKER_KEPT: Duration = Duration::from_secs(30);

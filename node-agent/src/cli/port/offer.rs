@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use homing_port::Listener;
 use machine::exit::{ExitCode, Failure};
-use ports::names::{Name, OF_THE_NODE, PATH_BYTES_MAX};
+use ports::names::{HOME, Name, OF_THE_NODE, PATH_BYTES_MAX};
+use ports::registrar::check_limits;
 use ports::servers::queue::{self, Bounds};
 use ports::servers::{command, tcp};
 use rustix::fs::Mode;
@@ -79,7 +80,7 @@ pub(super) fn open(common: &Common, port: &str, address: SocketAddr) -> Result<(
 }
 
 pub(super) fn remove(common: &Common, name: &Name) -> Result<(), Failure> {
-    let Place { name, path } = Place::new(common, name)?;
+    let Place { name, path, .. } = Place::new(common, name)?;
     let removed = match of_postgres(&path) {
         Some(link) => fs::remove_file(link).and_then(|()| fs::remove_dir(path)),
         None if path.symlink_metadata().is_ok_and(|file| file.is_file() || file.is_dir()) => {
@@ -95,6 +96,9 @@ struct Place {
     /// `HOME/NAME`.
     name: String,
     path: PathBuf,
+    /// The directory of this node, and the path below it.
+    home: PathBuf,
+    below_home: Name,
 }
 
 impl Place {
@@ -109,9 +113,23 @@ impl Place {
             Ok(_) if path.as_os_str().len() > PATH_BYTES_MAX => {
                 format!("the path of a socket has at most {PATH_BYTES_MAX} bytes")
             }
-            Ok(_) => return Ok(Place { name: whole.display().to_string(), path }),
+            Ok(below_home) => {
+                let home = root(common).join(HOME);
+                return Ok(Place { name: whole.display().to_string(), path, home, below_home });
+            }
         };
         Err(Failure::new(ExitCode::Usage, format!("{} cannot be a port", path.display()), why))
+    }
+
+    /// Removes the file that was just made if it exceeds a limit, since other nodes would not get it. A check beforehand
+    /// would let concurrent commands pass together.
+    fn keep_within_limits(&self, made: &Path) -> Result<(), Failure> {
+        check_limits(&self.home, &self.below_home).map_err(|excess| {
+            // Its owner may have removed it already.
+            let _ = fs::remove_file(made);
+            Failure::new(ExitCode::Failed, format!("cannot make {}", self.name), excess)
+                .next("remove ports that are not in use: homing port ls, homing port rm NAME")
+        })
     }
 
     fn link(&self, socket: &Path, life: &Life) -> Result<(), Failure> {
@@ -129,8 +147,9 @@ impl Place {
             .file_name()
             .filter(|name| is_of_postgres(name))
             .map_or(self.path.clone(), |name| self.path.join(name));
-        let made = make_parent(&link).and_then(|()| symlink(std::path::absolute(socket)?, link));
+        let made = make_parent(&link).and_then(|()| symlink(std::path::absolute(socket)?, &link));
         made.map_err(|error| failure(format!("cannot make {}", self.name), &error))?;
+        self.keep_within_limits(&link)?;
         print_bytes(format!("{}\n", self.name).as_bytes())
     }
 
@@ -149,6 +168,7 @@ impl Place {
             let stop = stop_on_signals()?;
             make_parent(&self.path).map_err(failed)?;
             let listener = with_mode(life.mode.unwrap_or(0o600), || bind(&self.path)).map_err(failed)?;
+            self.keep_within_limits(&self.path)?;
             let inode = || self.path.symlink_metadata().map(|file| file.ino()).ok();
             let (own, mut stopped) = (inode(), stop.subscribe());
             print_bytes(format!("{}\n", self.name).as_bytes())?;

@@ -1,0 +1,40 @@
+//! Connections that wait for a server, or for a place at a relay.
+
+use std::io::Write;
+
+use crate::ground::{await_event, await_port, await_word, end, lab, output, start};
+use crate::users::{STRANGER, start_as_uid};
+
+/// The clients have gone before the server accepts the first of them. Those of n2 exceed the limit of their own relay, and
+/// those of n3 that of home's.
+pub(crate) fn nothing_accepted_is_lost() {
+    let lab = lab(3);
+    let mut server = start(lab.node(1), "exec python3 /tmp/backlog.py collect $P/n1/worker/notes 2500");
+    for (node, range, full) in [(2, "0 2400", 2), (3, "2400 2500", 1)] {
+        await_port(lab.node(node), "n1/worker/notes");
+        output(lab.node(node), &format!("python3 /tmp/backlog.py send $P/n1/worker/notes {range}"));
+        await_event(lab.node(full), "worker has 2000 connections");
+    }
+    writeln!(server.stdin().unwrap()).unwrap();
+    assert_eq!(end(server), (0, "all arrived".into()));
+}
+
+pub(crate) fn idle_connections_keep_nobody_out() {
+    let lab = lab(2);
+    let _server = start(lab.node(1), "exec python3 /tmp/backlog.py greet $P/n1/worker/greet");
+    await_port(lab.node(2), "n1/worker/greet");
+    let idle = start_as_uid(STRANGER, lab.node(2), "python3 /tmp/backlog.py hold $P/n1/worker/greet 2300");
+    await_word(&idle, "connected");
+    output(lab.node(2), "python3 /tmp/backlog.py call $P/n1/worker/greet");
+}
+
+pub(crate) fn replaced_by_rename() {
+    let lab = lab(2);
+    let mut server = start(lab.node(1), "exec python3 /tmp/backlog.py replace $P/n1/worker/live");
+    await_port(lab.node(2), "n1/worker/live");
+    let mirror = || output(lab.node(2), "stat -c %i $P/n1/worker/live");
+    let before = mirror();
+    writeln!(server.stdin().unwrap()).unwrap();
+    output(lab.node(2), "python3 /tmp/backlog.py follow $P/n1/worker/live 40");
+    assert_eq!(mirror(), before, "a new mirror resets the connections that wait at the former one");
+}

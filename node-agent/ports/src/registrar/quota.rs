@@ -1,0 +1,93 @@
+//! Which entries are listed when there are too many.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fmt;
+use std::path::Path;
+
+use machine::proc;
+
+use super::tree::{FILES_MAX, Tree};
+use crate::names::{Name, PORTS_MAX};
+
+/// An entry that may become a port.
+#[derive(Clone, Debug)]
+pub(super) struct Candidate {
+    pub(super) name: Name,
+    /// The user whose share it counts against.
+    pub(super) uid: u32,
+    /// It is in the previous listing.
+    pub(super) is_listed: bool,
+    /// A tmpfs numbers its inodes in the order of their creation.
+    pub(super) inode: u64,
+}
+
+/// A limit that keeps ports from being listed.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Excess {
+    /// This directory has too many sockets, FIFOs and links.
+    Ports(Name),
+    /// This directory has too many files of any kind.
+    Files(Name),
+    /// The node has too many ports, and this user is among those who have the most.
+    Node(u32),
+}
+
+impl fmt::Display for Excess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Excess::Ports(directory) => {
+                write!(f, "the limit of {DIRECTORY_PORTS_MAX} ports in {directory}/ is reached")
+            }
+            Excess::Files(directory) => {
+                write!(f, "the limit of {FILES_MAX} files in {directory}/ is reached")
+            }
+            Excess::Node(uid) => write!(
+                f,
+                "the node's limit of {PORTS_MAX} ports is reached, and {} is among those who have the most",
+                proc::user_name(*uid)
+            ),
+        }
+    }
+}
+
+impl std::error::Error for Excess {}
+
+/// Checks that the port which was just made below `home`, the directory of this node, is within the limits of its directory.
+///
+/// # Errors
+/// The limit that is exceeded.
+pub fn check_limits(home: &Path, port: &Name) -> Result<(), Excess> {
+    let directory = port.first_component();
+    let Ok(walk) = Tree::open(home).map(|tree| tree.walk(&directory, None)) else { return Ok(()) };
+    if walk.is_truncated {
+        return Err(Excess::Files(directory));
+    }
+    if walk.entries.len() > DIRECTORY_PORTS_MAX { Err(Excess::Ports(directory)) } else { Ok(()) }
+}
+
+/// Cuts the candidates of one directory down to its limit; returns whether any was dropped.
+pub(super) fn limit_directory(candidates: &mut Vec<Candidate>) -> bool {
+    !share_out(candidates, DIRECTORY_PORTS_MAX).is_empty()
+}
+
+/// Cuts the candidates of the node down to its limit; returns the users who lose some.
+pub(super) fn limit_node(candidates: &mut Vec<Candidate>) -> BTreeSet<u32> {
+    share_out(candidates, PORTS_MAX)
+}
+
+/// Takes one candidate of each user in turn, so those who have the most lose first. Of one user's, what is listed stays,
+/// and then the oldest.
+fn share_out(candidates: &mut Vec<Candidate>, limit: usize) -> BTreeSet<u32> {
+    candidates.sort_by_key(|candidate| (!candidate.is_listed, candidate.inode));
+    let mut counts: HashMap<u32, usize> = HashMap::new();
+    let rank = |candidate: Candidate| {
+        (*counts.entry(candidate.uid).and_modify(|count| *count += 1).or_default(), candidate)
+    };
+    let mut ranked: Vec<_> = candidates.drain(..).map(rank).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    candidates.extend(ranked.into_iter().map(|(_, candidate)| candidate));
+    candidates.drain(limit.min(candidates.len())..).map(|candidate| candidate.uid).collect()
+}
+
+/// Below one directory of a user or a service.
+const DIRECTORY_PORTS_MAX: usize = 512;

@@ -1,0 +1,151 @@
+//! Makes the list of this node's ports from the files in its directory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{MetadataExt, lchown, symlink};
+use std::path::Path;
+
+use machine::{proc, sockets};
+
+use super::directory::of_user;
+use super::quota::{self, Candidate, Excess};
+use super::tree::{Entry, Tree};
+use crate::names::{Name, Port};
+use crate::unix;
+
+/// The result of one scan.
+#[derive(Default)]
+pub(super) struct Scan {
+    /// In the order of their names.
+    pub(super) ports: Vec<Port>,
+    pub(super) excesses: BTreeSet<Excess>,
+}
+
+/// Finds the ports below `top`, and adds its directories to `watcher`. `listed` is the result of the previous scan.
+pub(super) fn scan(top: &Path, watcher: Option<&OwnedFd>, listed: &[Port]) -> Scan {
+    let Ok(mut tree) = Tree::open(top) else { return Scan::default() };
+    let mut by_directory: BTreeMap<Name, BTreeSet<&Name>> =
+        tree.top_level(watcher).into_iter().map(|name| (name, BTreeSet::new())).collect();
+    for port in listed {
+        by_directory.entry(port.name.first_component()).or_default().insert(&port.name);
+    }
+    let (mut candidates, mut excesses) = (Vec::new(), BTreeSet::new());
+    for (directory, listed) in &by_directory {
+        candidates.extend(candidates_at(&tree, directory, listed, watcher, &mut excesses));
+    }
+    excesses.extend(quota::limit_node(&mut candidates).into_iter().map(Excess::Node));
+    let mut backlogs = None;
+    let mut ports: Vec<Port> =
+        candidates.into_iter().filter_map(|found| inspect(&mut tree, found.name, &mut backlogs)).collect();
+    ports.sort_by(|one, other| one.name.cmp(&other.name));
+    update_mailboxes(top, &tree, by_directory.keys(), &ports);
+    Scan { ports, excesses }
+}
+
+/// Returns the candidates at and below one name of the top level.
+fn candidates_at(
+    tree: &Tree,
+    directory: &Name,
+    listed: &BTreeSet<&Name>,
+    watcher: Option<&OwnedFd>,
+    excesses: &mut BTreeSet<Excess>,
+) -> Vec<Candidate> {
+    let Some(owner) = tree.metadata(directory).map(|file| file.uid()) else { return Vec::new() };
+    let mut walk = tree.walk(directory, watcher);
+    if walk.is_truncated {
+        excesses.insert(Excess::Files(directory.clone()));
+    }
+    // The walk may have stopped early, and readdir(3) may skip a name that is being replaced.
+    for &name in listed {
+        if !walk.entries.contains_key(name)
+            && let Some(entry) = tree.metadata(name).as_ref().and_then(Entry::of)
+        {
+            walk.entries.insert(name.clone(), entry);
+        }
+    }
+    let candidate = |(name, entry): (Name, Entry)| Candidate {
+        // A hard link to another user's file must not use up that user's share.
+        uid: if owner == 0 { entry.uid } else { owner },
+        is_listed: listed.contains(&name),
+        inode: entry.inode,
+        name,
+    };
+    let mut candidates = walk.entries.into_iter().map(candidate).collect();
+    if quota::limit_directory(&mut candidates) {
+        excesses.insert(Excess::Ports(directory.clone()));
+    }
+    candidates
+}
+
+/// `backlogs` are the files at which connections wait; the kernel is asked when the first port is found.
+fn inspect(tree: &mut Tree, name: Name, backlogs: &mut Option<Vec<sockets::File>>) -> Option<Port> {
+    let mut file = tree.port(&name)?;
+    let mut kind = unix::probe(&file.path());
+    // A server that has just renamed a new socket over its old one is not dead.
+    for _ in 0..REPLACEMENTS_MAX {
+        if kind.is_some() {
+            break;
+        }
+        let current = tree.port(&name)?;
+        if current.is_same_file(&file) {
+            break;
+        }
+        (kind, file) = (unix::probe(&current.path()), current);
+    }
+    let backlogs = backlogs.get_or_insert_with(|| {
+        let busy = sockets::all().into_iter().filter(|socket| socket.backlog > Some(0));
+        busy.filter_map(|socket| socket.file).collect()
+    });
+    let file = file.metadata();
+    Some(Port {
+        name,
+        kind,
+        inode: file.ino(),
+        uid: file.uid(),
+        gid: file.gid(),
+        mode: file.mode() & (0o777 | libc::S_IFIFO),
+        is_busy: backlogs.contains(&sockets::File::new(file.dev(), file.ino())),
+    })
+}
+
+/// Keeps a link `PID` to `USER/PID` for as long as that is a port and the process is the user's.
+fn update_mailboxes<'a>(top: &Path, tree: &Tree, top_level: impl Iterator<Item = &'a Name>, ports: &[Port]) {
+    let mut missing: BTreeMap<u32, &Port> =
+        ports.iter().filter_map(|port| Some((mailbox_pid(port)?, port))).collect();
+    for name in top_level {
+        let (Some(pid), path) = (number(name), top.join(name.path())) else { continue };
+        let Some(link) = tree.metadata(name).filter(fs::Metadata::is_symlink) else { continue };
+        let is_stale = match link.uid() {
+            // A service whose name is a number, unless the agent ended before it gave the link to its user.
+            0 => !path.exists(),
+            uid => missing.get(&pid).is_none_or(|port| port.uid != uid),
+        };
+        if is_stale {
+            // If this fails, the next scan tries again.
+            let _ = fs::remove_file(path);
+        } else {
+            missing.remove(&pid);
+        }
+    }
+    for (pid, port) in missing.into_iter().filter(|(_, port)| port.kind.is_some()) {
+        let link = top.join(pid.to_string());
+        // It fails if a service has that name.
+        let _ = symlink(port.name.path(), &link).and_then(|()| lchown(&link, Some(port.uid), None));
+    }
+}
+
+/// Returns the process whose mailbox a port is.
+fn mailbox_pid(port: &Port) -> Option<u32> {
+    let pid = number(&port.name).filter(|_| port.uid != 0 && !port.is_fifo())?;
+    let is_mailbox = port.name.path() == of_user(port.uid).join(pid.to_string())
+        && proc::process(pid).is_some_and(|process| process.belongs_to(port.uid));
+    is_mailbox.then_some(pid)
+}
+
+fn number(name: &Name) -> Option<u32> {
+    name.path().file_name()?.to_str()?.parse().ok()
+}
+
+/// Bounds the time that a scan spends on a name that changes all the time.
+const REPLACEMENTS_MAX: usize = 3;

@@ -1,0 +1,124 @@
+//! Finding and opening the files below the directory of this node. Users can change them at any moment, so every access
+//! goes through [`machine::user_files`].
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::Metadata;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::Path;
+
+use machine::proc;
+use machine::user_files::{Credentials, Handle};
+use rustix::fs::inotify::{self, WatchFlags};
+
+use crate::names::Name;
+use crate::users::User;
+
+/// The directory of this node.
+pub(crate) struct Tree {
+    top: Handle,
+    /// The owners of the links that were followed so far.
+    users: HashMap<(u32, u32), Credentials>,
+}
+
+/// A socket, a FIFO or a symbolic link: what may be a port.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Entry {
+    /// Of the entry itself, also if it is a link.
+    pub(super) uid: u32,
+    pub(super) inode: u64,
+}
+
+/// The entries in one directory of a user or a service, at any depth.
+#[derive(Default)]
+pub(super) struct Walk {
+    pub(super) entries: BTreeMap<Name, Entry>,
+    /// There are more than [`FILES_MAX`] files of any kind, and the rest was not read.
+    pub(super) is_truncated: bool,
+    files: usize,
+}
+
+impl Tree {
+    pub(crate) fn open(top: &Path) -> io::Result<Tree> {
+        Ok(Tree { top: Handle::trusted(top)?, users: HashMap::new() })
+    }
+
+    /// Opens the socket or the FIFO that a name stands for. A link counts if it leads to a socket, which its owner can
+    /// reach and owns; root's may lead to any socket.
+    pub(crate) fn port(&mut self, name: &Name) -> Option<Handle> {
+        let entry = self.top.beneath(name.path()).ok()?;
+        let (kind, uid, gid) = (entry.metadata().file_type(), entry.metadata().uid(), entry.metadata().gid());
+        if !kind.is_symlink() {
+            return (kind.is_socket() || kind.is_fifo()).then_some(entry);
+        }
+        let owner = self.users.entry((uid, gid)).or_insert_with(|| {
+            User { groups: proc::groups_of(uid), ..User { uid, gid, groups: Vec::new() }.here() }.into()
+        });
+        let directory = self.top.beneath(Path::new(".").join(name.path()).parent()?).ok()?;
+        let socket = directory.resolve_as(owner, &entry.link_target().ok()?).ok()?;
+        let file = socket.metadata();
+        (file.file_type().is_socket() && [0, file.uid()].contains(&uid)).then_some(socket)
+    }
+
+    /// Returns the names directly in this directory, which only root can make.
+    pub(super) fn top_level(&self, watcher: Option<&OwnedFd>) -> Vec<Name> {
+        names(&self.top, None, watcher).flatten().collect()
+    }
+
+    /// Returns the attributes of a file, without following links.
+    pub(super) fn metadata(&self, name: &Name) -> Option<Metadata> {
+        self.top.beneath(name.path()).ok().map(|file| file.metadata().clone())
+    }
+
+    /// Finds the entries at and below a name, and adds the directories to `watcher`.
+    pub(super) fn walk(&self, name: &Name, watcher: Option<&OwnedFd>) -> Walk {
+        let mut walk = Walk::default();
+        self.visit(name.clone(), watcher, &mut walk);
+        walk
+    }
+
+    fn visit(&self, name: Name, watcher: Option<&OwnedFd>, walk: &mut Walk) {
+        let Ok(file) = self.top.beneath(name.path()) else { return };
+        if !file.metadata().is_dir() {
+            return walk.entries.extend(Entry::of(file.metadata()).map(|entry| (name, entry)));
+        }
+        for child in names(&file, Some(&name), watcher) {
+            walk.files += 1;
+            walk.is_truncated = walk.files > FILES_MAX;
+            match child {
+                _ if walk.is_truncated => return,
+                Some(child) => self.visit(child, watcher, walk),
+                None => {}
+            }
+        }
+    }
+}
+
+impl Entry {
+    pub(super) fn of(file: &Metadata) -> Option<Entry> {
+        let kind = file.file_type();
+        (kind.is_socket() || kind.is_fifo() || kind.is_symlink())
+            .then(|| Entry { uid: file.uid(), inode: file.ino() })
+    }
+}
+
+/// Lists a directory; `None` stands for a file whose path is no valid name.
+fn names<'a>(
+    directory: &Handle,
+    parent: Option<&'a Name>,
+    watcher: Option<&OwnedFd>,
+) -> impl Iterator<Item = Option<Name>> + use<'a> {
+    if let Some(watcher) = watcher {
+        let changes = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::ATTRIB;
+        // Without the watch, the next periodic scan finds the change.
+        let _ = inotify::add_watch(watcher, directory.path(), changes);
+    }
+    directory.entries().into_iter().flatten().flatten().map(move |entry| {
+        let path = parent.map_or(Path::new(""), Name::path).join(entry.file_name());
+        Name::try_from(path.into_os_string().into_string().ok()?).ok()
+    })
+}
+
+/// The files of any kind that are read below one directory of a user or a service.
+pub(super) const FILES_MAX: usize = 2048;
