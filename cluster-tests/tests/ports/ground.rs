@@ -8,7 +8,10 @@ use cluster_tests::lab::{Ground, Lab, LabNode, Program, Running, User, homing};
 use cluster_tests::support::{PATIENCE, cluster, times, wait_for};
 
 pub(crate) fn lab(count: u8) -> Lab {
-    let lab = cluster(Ground::Namespaces, count);
+    with_clients(cluster(Ground::Namespaces, count))
+}
+
+pub(crate) fn with_clients(lab: Lab) -> Lab {
     for node in lab.nodes() {
         let directories = ["clients/python", "clients/examples", "cluster-tests/programs/ports"];
         let files =

@@ -51,6 +51,12 @@ fn main() -> ExitCode {
         .on_namespaces("rp1_calls_between_languages_with_few_descriptors", clients::calls)
         .on_namespaces("redis_cli_gets_all_or_an_error", || clients::all_or_an_error(&clients::REDIS))
         .on_namespaces("curl_gets_all_or_an_error", || clients::all_or_an_error(&clients::CURL));
+    let tests = match std::env::var_os("HOMING_ANOTHER_VERSION") {
+        Some(program) => tests.on_namespaces("ports_with_another_version", move || {
+            names::with_another_version(program.as_ref())
+        }),
+        None => tests,
+    };
     if !is_full() {
         return tests
             .on_namespaces("sockets_do_what_they_do_on_one_machine", || cases::play("sockets", ""))

@@ -1,12 +1,15 @@
 //! Names, who may use them, and the verbs.
 
 use std::fs;
+use std::path::Path;
 use std::time::Instant;
 
-use cluster_tests::lab::{User, kill};
+use cluster_tests::lab::{Ground, Lab, User, kill, programs};
 use cluster_tests::support::{PATIENCE, restart, wait_for};
 
-use crate::ground::{await_event, await_port, await_word, end, lab, output, source, start, start_as};
+use crate::ground::{
+    await_event, await_port, await_word, end, lab, output, source, start, start_as, with_clients,
+};
 
 /// A line is typed again until it prints what the page shows, since names take a moment to spread. `…` stands for any word.
 pub(crate) fn manual() {
@@ -71,6 +74,26 @@ pub(crate) fn follow_their_sockets() {
     answers(3, "there is no such port");
     wait_for("the end of the relays", || lab.nodes().iter().all(|node| node.relay_pid().is_none()));
     assert_eq!(output(other, "ls $P"), "home\nn2");
+}
+
+/// Sockets and FIFOs in both directions between a relay of this version and one of another.
+pub(crate) fn with_another_version(program: &Path) {
+    // Nodes see this directory.
+    let shared =
+        tempfile::TempPath::try_from_path(programs().unwrap().join("lab-ports-another-homing")).unwrap();
+    fs::copy(program, &shared).unwrap();
+    let lab = Lab::new(Ground::Namespaces, 2).unwrap();
+    lab.node(2).play_version(shared.to_path_buf());
+    lab.start_cluster().unwrap();
+    let lab = with_clients(lab);
+    for (home, other) in [(lab.node(1), lab.node(2)), (lab.node(2), lab.node(1))] {
+        output(home, "mkfifo $P/home/worker/{in,a.out}; homing port serve echo --keep -- cat");
+        let _copier = start(home, "cd $P/home/worker; cat in > a.out");
+        let directory = format!("{}/worker", home.name());
+        await_port(other, &format!("{directory}/echo"));
+        assert_eq!(output(other, &format!("homing port call {directory}/echo socket")), "socket");
+        assert_eq!(output(other, &format!("cd $P/{directory}; echo fifo > in; cat a.out")), "fifo");
+    }
 }
 
 pub(crate) fn system_users() {

@@ -15,7 +15,7 @@ pub(super) struct Candidate {
     pub(super) name: Name,
     /// The user whose share it counts against.
     pub(super) uid: u32,
-    /// It is in the previous listing.
+    /// Whether the previous listing has it.
     pub(super) is_listed: bool,
     /// A tmpfs numbers its inodes in the order of their creation.
     pub(super) inode: u64,

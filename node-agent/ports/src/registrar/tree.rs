@@ -25,7 +25,7 @@ pub(crate) struct Tree {
 /// A socket, a FIFO or a symbolic link: what may be a port.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry {
-    /// Of the entry itself, also if it is a link.
+    /// The owner of the entry itself, also if it is a link.
     pub(super) uid: u32,
     pub(super) inode: u64,
 }

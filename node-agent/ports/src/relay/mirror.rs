@@ -146,8 +146,8 @@ impl Mirror {
 
     async fn forward(&self, connection: OwnedFd, kind: Kind, client: Party, queued: Place) -> io::Result<()> {
         let place = self.relay.await_place(client.user.uid, Pool::Outgoing).await?;
-        drop(queued);
         let (line, ticket) = self.open_with(place, client, kind, false).await?;
+        drop(queued);
         Junction::start(Rc::new(End::new(connection, Shape::Socket(kind))?), line, ticket, Role::CLIENT);
         Ok(())
     }

@@ -16,7 +16,7 @@ pub(super) enum Pool {
     Outgoing,
     /// The same for clients of other nodes.
     Incoming,
-    /// Connections that a mirror has accepted and that wait for a place in [`Pool::Outgoing`].
+    /// Connections that a mirror has accepted and that wait for a place in [`Pool::Outgoing`], or for a stream.
     Queued,
 }
 
