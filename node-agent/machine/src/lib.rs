@@ -14,5 +14,6 @@ pub mod interface;
 pub mod losses;
 pub mod mark;
 pub mod proc;
+pub mod shares;
 pub mod sockets;
 pub mod user_files;
