@@ -11,8 +11,9 @@ use std::process::Stdio;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use machine::address;
 use machine::config::{Ports, UNHEARD_FILE, home_warden_file};
+use machine::shares::Claim;
+use machine::{address, proc};
 use tokio::process::{Child, Command};
 use tokio::sync::{Mutex, RwLock};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -27,9 +28,11 @@ use talk::greet;
 
 mod news;
 mod talk;
+mod udp_ports;
 
 pub(super) use news::Homecoming;
 pub(super) use talk::{Conversation, WardenError, is_served, partners, status, tell};
+pub(super) use udp_ports::{NoUdpPorts, UdpPorts};
 
 /// What this node's wardens are started with.
 #[derive(Debug)]
@@ -46,6 +49,8 @@ pub(super) struct Nursery {
     pub(super) announced: Option<IpAddr>,
     /// Their UDP ports.
     pub(super) ports: Ports,
+    /// Who uses how many of those.
+    pub(super) port_shares: UdpPorts,
     /// This node.
     pub(super) node_name: String,
     /// This node.
@@ -124,6 +129,8 @@ impl Nursery {
             return Ok(conversation);
         }
         remove_remains(&socket);
+        // If the process is gone, its warden reports that and ends.
+        let ports = self.port_shares.claim(proc::process(pid).map_or(0, |process| process.uids[0]))?;
         let start = async || {
             let mut command = self.command("home", &socket)?;
             command.args(["--pid", &pid.to_string()]).stdin(Stdio::null()).stdout(Stdio::null());
@@ -134,7 +141,7 @@ impl Nursery {
             match greet(&socket, deadline).await {
                 Ok(None) => {}
                 Ok(Some(conversation)) => {
-                    reap(child);
+                    reap(child, ports);
                     return Ok(conversation);
                 }
                 Err(error) => {
@@ -170,6 +177,7 @@ impl Nursery {
         deadline: Instant,
     ) -> Result<(Accept, u32, PathBuf), WardenError> {
         let _birth = self.births.read().await;
+        let ports = self.port_shares.claim(offer.needs.uid)?;
         let socket = self.guest_socket(offer.process, offer.epoch.0);
         let mut command = self.command("guest", &socket)?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -185,7 +193,7 @@ impl Nursery {
         };
         match timeout_at(deadline, exchange).await {
             Ok(Ok(accept)) => {
-                reap(child);
+                reap(child, ports);
                 Ok((accept, pid, socket))
             }
             // What a dying warden wrote to its log says more than a broken pipe.
@@ -278,8 +286,11 @@ fn ended(socket: &Path) -> WardenError {
 }
 
 /// A warden lives on after its agent, but while the agent lives, it is its parent and must reap it.
-fn reap(mut child: Child) {
-    tokio::spawn(async move { child.wait().await });
+fn reap(mut child: Child, ports: Claim) {
+    tokio::spawn(async move {
+        let _ = child.wait().await;
+        drop(ports);
+    });
 }
 
 /// Ends a warden that nobody has talked to yet.

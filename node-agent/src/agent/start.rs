@@ -147,6 +147,7 @@ pub(super) fn prepare(
         everywhere: node.everywhere.then_some(bound),
         announced: node.announce.map(|told| told.ip()),
         ports: options.ports.clone(),
+        port_shares: super::nursery::UdpPorts::new(&options.ports),
         node_name: node.name.clone(),
         node_id: me.id,
         allow_root: options.allow_root,

@@ -5,6 +5,7 @@ use machine::proc::Process;
 
 use super::Moves;
 use crate::agent::access;
+use crate::agent::nursery::NoUdpPorts;
 use crate::agent::peers::Peers;
 use crate::agent::programs::Programs;
 use crate::api::{MoveRequest, Reason, Target};
@@ -52,6 +53,13 @@ impl Moves {
         }
         if let Some(Reason { text, fix }) = nursery.obstacles.get().leaving.filter(|_| from == home) {
             return Err(Failure { code: ExitCode::Refused, what: what(), why: vec![text], next: fix });
+        }
+        // A warden that is still there after a return has its ports already.
+        if from == home
+            && let Err(error) = nursery.port_shares.claim(process.uids[0])
+            && !nursery.home_socket(first.0, first.1).exists()
+        {
+            return Err(Failure::new(ExitCode::Refused, what(), error).next(NoUdpPorts::FIX));
         }
         if to == home {
             programs.check_way_home(process)?;

@@ -114,6 +114,9 @@ pub(in crate::agent) enum WardenError {
     /// The process could not be started.
     #[error("cannot start it")]
     Start(#[source] io::Error),
+    /// It was not started.
+    #[error(transparent)]
+    NoUdpPorts(#[from] super::NoUdpPorts),
     /// It started and ended.
     #[error("it ended: {0}")]
     Ended(String),

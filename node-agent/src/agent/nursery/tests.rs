@@ -20,6 +20,7 @@ fn nursery(dir: &Path, script: &str) -> Nursery {
         everywhere: None,
         announced: None,
         ports: "1-2".parse().unwrap(),
+        port_shares: UdpPorts::new(&"1-100".parse().unwrap()),
         node_name: "alpha".into(),
         node_id: NodeId([1; 32]),
         allow_root: false,

@@ -127,6 +127,9 @@ impl Agent {
         if let Some(Reason { text, .. }) = self.programs.nursery.obstacles.get().coming {
             return vec![Refusal::Warden { reason: text.into() }];
         }
+        if let Err(error) = self.programs.nursery.port_shares.claim(offer.needs.uid) {
+            return vec![Refusal::Warden { reason: error.to_string().into() }];
+        }
         let all = Capacity {
             cpu: proc::cpu(),
             memory_free_bytes: proc::memory_free_bytes(),

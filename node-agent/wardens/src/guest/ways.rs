@@ -134,8 +134,10 @@ impl GuestWarden {
     fn endpoint_for_ways(&mut self) -> Option<Rc<WardenEndpoint>> {
         if self.partners.endpoint.is_none() {
             let options = Options { profile: Profile::Bulk, ..for_calls(SILENCE_MAX) };
-            let bound =
-                WardenEndpoint::bind_with(&self.key, self.settings.ip, self.settings.ports.clone(), options);
+            // These ports count towards no user's share, so they may take only the last fifth of a large range.
+            let (all, last) = (&self.settings.ports, *self.settings.ports.end());
+            let first = all.clone().nth_back((all.len() / 5).max(UDP_PORTS_MIN) - 1).unwrap_or(*all.start());
+            let bound = WardenEndpoint::bind_with(&self.key, self.settings.ip, first..=last, options);
             let endpoint = Rc::new(bound.inspect_err(|error| tracing::debug!(%error, "no direct way")).ok()?);
             let (mut accepting, at, events) = (JoinSet::new(), Rc::clone(&endpoint), self.events.clone());
             accepting.spawn_local(async move {
@@ -214,3 +216,6 @@ const BURST_MAX: Duration = Duration::from_micros(400);
 
 /// Of a connection. Its ways are folded long before.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+/// Direct ways may use so many UDP ports of any range.
+const UDP_PORTS_MIN: usize = 64;

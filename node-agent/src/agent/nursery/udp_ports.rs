@@ -1,0 +1,54 @@
+//! Each user's share of the UDP ports of this node's wardens.
+
+use machine::config::Ports;
+use machine::proc::user_name;
+use machine::shares::{Claim, Exceeded, Shares};
+use thiserror::Error;
+
+/// Counts the ports of the wardens that this agent has started.
+#[derive(Debug)]
+pub(in crate::agent) struct UdpPorts(Shares);
+
+/// A user has as many families as their share of the UDP ports allows.
+#[derive(Debug, Error)]
+#[error(
+    "{user} has {families} families that use this node's UDP ports, and no more ports are free for that user"
+)]
+pub(in crate::agent) struct NoUdpPorts {
+    user: String,
+    families: u64,
+}
+
+impl NoUdpPorts {
+    /// What the user can do about it.
+    pub(in crate::agent) const FIX: &str =
+        "wait until one of them has ended, or give the agent a larger range with --ports";
+}
+
+impl UdpPorts {
+    pub(in crate::agent) fn new(range: &Ports) -> UdpPorts {
+        UdpPorts(Shares::new(range.0.len() as u64, u64::MAX))
+    }
+
+    /// Claims the ports of one warden.
+    pub(in crate::agent) fn claim(&self, uid: u32) -> Result<Claim, NoUdpPorts> {
+        let refusal =
+            |Exceeded { held, .. }| NoUdpPorts { user: user_name(uid), families: held / PER_WARDEN };
+        self.0.claim(uid, PER_WARDEN).map_err(refusal)
+    }
+}
+
+/// One for calls and one for memory.
+const PER_WARDEN: u64 = 2;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_range_holds_the_documented_number_of_families() {
+        let ports = UdpPorts::new(&machine::config::WARDEN_PORTS.to_string().parse().unwrap());
+        let claims = [7, 8].map(|uid| std::iter::from_fn(|| ports.claim(uid).ok()).collect::<Vec<_>>());
+        assert_eq!(claims.each_ref().map(Vec::len), [333, 111]);
+    }
+}
