@@ -11,6 +11,7 @@ mod faults;
 mod flows;
 mod ground;
 mod names;
+mod shares;
 mod users;
 mod ways;
 
@@ -44,6 +45,14 @@ fn main() -> ExitCode {
         .on_namespaces("idle_connections_keep_no_other_user_out", backlog::idle_connections_keep_nobody_out)
         .on_namespaces("a_socket_replaced_by_rename_resets_nothing", backlog::replaced_by_rename)
         .on_namespaces("direct_ways_between_homes_end_with_an_error", ways::between_homes)
+        .on_namespaces("a_lingering_socket_blocks_neither_agent_nor_relay", shares::lingering_sockets)
+        .on_namespaces(
+            "memfds_keep_holes_and_1024_datagram_clients_get_replies",
+            shares::memfds_and_datagrams,
+        )
+        .on_namespaces("users_at_their_share_of_connections_leave_some_for_others", shares::connections)
+        .on_namespaces("users_at_their_share_of_udp_ports_leave_some_for_others", shares::udp_ports)
+        .on_namespaces("users_do_not_see_the_programs_at_the_ports_of_others", shares::privacy)
         .on_namespaces("flows_of_every_kind_are_shown", flows::of_every_kind)
         .on_namespaces("what_cannot_cross_resets_and_is_told", faults::refusals)
         .on_namespaces("ma6_a_right_that_went_on_leaves_no_detour", faults::no_detour)

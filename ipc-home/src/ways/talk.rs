@@ -2,10 +2,13 @@
 //! another home, the relay of ports stands in for its warden.
 
 use std::io;
+use std::os::fd::AsFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;
 
 use migration::procfs;
+use migration::sys::sockopt::refuse_descriptors;
+use migration::sys::untrusted::Untrusted;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
@@ -34,11 +37,12 @@ pub fn is_relay(pid: u32) -> bool {
 pub fn listen(node: NodeId, called: impl Fn(UnixStream, u32) + 'static) -> io::Result<()> {
     let address = SocketAddr::from_abstract_name(name(node, std::process::id()))?;
     let listener = std::os::unix::net::UnixListener::bind_addr(&address)?;
+    refuse_descriptors(listener.as_fd());
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;
     spawn_local(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            if let Some(pid) = warden_at(&stream) {
+            if let Some((stream, pid)) = if_warden(stream) {
                 called(stream, pid);
             }
         }
@@ -51,9 +55,11 @@ pub fn listen(node: NodeId, called: impl Fn(UnixStream, u32) + 'static) -> io::R
 pub fn call(node: NodeId, pid: u32) -> Option<UnixStream> {
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None).ok()?;
+    refuse_descriptors(socket.as_fd());
     rustix::net::connect(&socket, &SocketAddrUnix::new_abstract_name(name(node, pid).as_bytes()).ok()?)
         .ok()?;
-    UnixStream::from_std(socket.into()).ok().filter(|stream| warden_at(stream) == Some(pid))
+    let (stream, peer) = if_warden(UnixStream::from_std(socket.into()).ok()?)?;
+    (peer == pid).then_some(stream)
 }
 
 /// Tells each word that comes, and then the end; hangs up when the result is dropped.
@@ -75,10 +81,15 @@ pub fn converse(stream: UnixStream, heard: impl Fn(Option<Word>) + 'static) -> m
     say
 }
 
-/// An abstract name leaves nothing behind, but anybody can call it or take it.
-fn warden_at(stream: &UnixStream) -> Option<u32> {
-    let peer = stream.peer_cred().ok().filter(|peer| peer.uid() == rustix::process::geteuid().as_raw())?;
-    u32::try_from(peer.pid()?).ok()
+/// Returns the connection and the peer's pid if the peer runs as our user. Any user can connect to an abstract name or bind it,
+/// and may have sent descriptors by now.
+fn if_warden(stream: UnixStream) -> Option<(UnixStream, u32)> {
+    let peer = stream.peer_cred().ok().filter(|peer| peer.uid() == rustix::process::geteuid().as_raw());
+    if let Some(pid) = peer.and_then(|peer| u32::try_from(peer.pid()?).ok()) {
+        return Some((stream, pid));
+    }
+    drop(Untrusted::new(stream.into_std().ok()?.into()));
+    None
 }
 
 fn name(node: NodeId, pid: u32) -> String {

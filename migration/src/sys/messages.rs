@@ -7,6 +7,7 @@ use std::mem;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use super::check;
+use super::untrusted::Untrusted;
 
 /// What one `recvmsg` has brought.
 #[derive(Debug)]
@@ -14,7 +15,7 @@ pub struct Received {
     /// How many bytes are in the buffer.
     pub bytes: usize,
     /// The descriptors that were sent along, close-on-exec.
-    pub descriptors: Vec<OwnedFd>,
+    pub descriptors: Vec<Untrusted>,
     /// Who has sent it, if the socket has `SO_PASSCRED`.
     pub sender: Option<libc::ucred>,
     /// The `sun_path` of the sending socket; empty if that is not bound.
@@ -26,6 +27,27 @@ pub struct Received {
 /// # Errors
 /// The kernel's; `EMSGSIZE` and `EMFILE` if the message or its descriptors came only in part.
 pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peeks: bool) -> io::Result<Received> {
+    match receive_any(socket, buffer, peeks)? {
+        (_, flags) if flags & libc::MSG_TRUNC != 0 => Err(io::Error::from_raw_os_error(libc::EMSGSIZE)),
+        (_, flags) if flags & libc::MSG_CTRUNC != 0 => Err(io::Error::from_raw_os_error(libc::EMFILE)),
+        (received, _) => Ok(received),
+    }
+}
+
+/// Like `recv` without waiting, but descriptors that were sent along are closed in the background.
+///
+/// # Errors
+/// The kernel's.
+pub fn receive_bytes(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
+    receive_any(socket, buffer, false).map(|(received, _)| received.bytes)
+}
+
+/// Also returns the `msg_flags`.
+fn receive_any(
+    socket: BorrowedFd<'_>,
+    buffer: &mut [u8],
+    peeks: bool,
+) -> io::Result<(Received, libc::c_int)> {
     let mut control = [0u64; CONTROL_BYTES / 8];
     let mut address = [0u8; ADDRESS_BYTES as usize];
     let mut slice = IoSliceMut::new(buffer);
@@ -51,7 +73,9 @@ pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peeks: bool) -> io::Re
             let descriptors =
                 numbers.filter(|number| *number >= 0).map(|number| OwnedFd::from_raw_fd(number));
             match (header.cmsg_level, header.cmsg_type) {
-                (libc::SOL_SOCKET, libc::SCM_RIGHTS) => received.descriptors.extend(descriptors),
+                (libc::SOL_SOCKET, libc::SCM_RIGHTS) => {
+                    received.descriptors.extend(descriptors.map(Untrusted::new))
+                }
                 // Whoever has given the socket away may have asked for these.
                 (libc::SOL_SOCKET, SCM_PIDFD) => descriptors.for_each(drop),
                 (libc::SOL_SOCKET, libc::SCM_CREDENTIALS) if length >= size_of::<libc::ucred>() => {
@@ -62,11 +86,7 @@ pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peeks: bool) -> io::Re
             next = libc::CMSG_NXTHDR(&raw const message, next);
         }
     }
-    match message.msg_flags {
-        flags if flags & libc::MSG_TRUNC != 0 => Err(io::Error::from_raw_os_error(libc::EMSGSIZE)),
-        flags if flags & libc::MSG_CTRUNC != 0 => Err(io::Error::from_raw_os_error(libc::EMFILE)),
-        _ => Ok(received),
-    }
+    Ok((received, message.msg_flags))
 }
 
 /// The next peek begins so many bytes into what is unread, and each further one where the last has ended; with -1 all begin at

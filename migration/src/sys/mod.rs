@@ -28,6 +28,7 @@ pub mod signal;
 pub mod sockopt;
 pub mod spawn;
 pub mod uffd;
+pub mod untrusted;
 pub mod wait;
 
 use std::fmt;

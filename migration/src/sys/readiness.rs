@@ -6,6 +6,8 @@ use std::os::fd::OwnedFd;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+use super::untrusted::Untrusted;
+
 /// Registers a descriptor with the running event loop, to hear when it is readable.
 ///
 /// # Errors
@@ -20,6 +22,16 @@ pub fn readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 /// When it cannot be polled.
 pub fn writable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     register(fd, Interest::WRITABLE)
+}
+
+/// Registers a descriptor that is closed in the background, for reading and optionally for writing.
+///
+/// # Errors
+/// When it cannot be polled.
+pub fn untrusted(fd: Untrusted, writes: bool) -> io::Result<AsyncFd<Untrusted>> {
+    let interest = if writes { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
+    // SAFETY: an Untrusted keeps its descriptor open and the same for as long as the AsyncFd owns it.
+    unsafe { AsyncFd::register_with_interest(fd, interest) }.map_err(Into::into)
 }
 
 fn register(fd: OwnedFd, interest: Interest) -> io::Result<AsyncFd<OwnedFd>> {

@@ -16,3 +16,16 @@ pub fn get(socket: BorrowedFd<'_>, option: i32, value: &mut [u8]) -> Result<u32,
     check(unsafe { libc::getsockopt(socket, libc::SOL_SOCKET, option, value, &raw mut length) }.into())?;
     Ok(length)
 }
+
+/// Makes `sendmsg` fail with EPERM for peers that send descriptors to this Unix socket, or to the connections of this listener.
+/// Does nothing before Linux 6.16, so the caller must still cope with descriptors that arrive.
+pub fn refuse_descriptors(socket: BorrowedFd<'_>) {
+    let off: libc::c_int = 0;
+    // SAFETY: the kernel reads the four bytes of the local.
+    unsafe {
+        libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, SO_PASSRIGHTS, (&raw const off).cast(), 4)
+    };
+}
+
+/// Of asm-generic/socket.h.
+const SO_PASSRIGHTS: libc::c_int = 83;

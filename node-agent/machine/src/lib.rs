@@ -4,6 +4,7 @@
 
 pub mod address;
 pub mod alert;
+pub mod client;
 pub mod config;
 pub mod exit;
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The sockets of this network namespace, as sock_diag(7) tells them, and who has them open.
 
+use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
@@ -52,8 +53,24 @@ pub fn all() -> Vec<Socket> {
 /// The one at the other end of this descriptor.
 #[must_use]
 pub fn peer_of(socket: impl AsFd) -> Option<Socket> {
-    let one = |inode| unix(Some(inode)).ok()?.pop();
-    one(one(u32::try_from(rustix::fs::fstat(socket).ok()?.st_ino).ok()?)?.peer?)
+    by_inode(by_inode(u32::try_from(rustix::fs::fstat(socket).ok()?.st_ino).ok()?)?.peer?)
+}
+
+/// Returns the Unix socket with this inode.
+#[must_use]
+pub fn by_inode(inode: u32) -> Option<Socket> {
+    unix(Some(inode)).ok()?.pop()
+}
+
+/// Returns the `sun_path` of every Unix socket that is bound, as `recvmsg` reports it of a sender.
+#[must_use]
+pub fn bound_addresses() -> HashSet<Vec<u8>> {
+    let request = [AddressFamily::UNIX.as_raw().into(), u32::MAX, 0, UDIAG_SHOW_NAME, u32::MAX, u32::MAX];
+    let name = |message: &[u8]| {
+        let mut attributes = records(message.get(32..)?);
+        Some(attributes.find(|attribute| word(attribute, 0) >> 16 == UNIX_DIAG_NAME)?.get(4..)?.to_vec())
+    };
+    ask(&request, true, name).unwrap_or_default().into_iter().flatten().collect()
 }
 
 /// One end of a TCP connection.
@@ -217,6 +234,8 @@ const INET_DIAG_INFO: u32 = 2;
 const TCPI_BYTES_RECEIVED: usize = 128;
 const TCP_ESTABLISHED: u8 = 1;
 const TCP_LISTEN: u8 = 10;
+const UDIAG_SHOW_NAME: u32 = 1;
+const UNIX_DIAG_NAME: u32 = 0;
 const UNIX_DIAG_VFS: u32 = 1;
 const UNIX_DIAG_PEER: u32 = 2;
 const UNIX_DIAG_RQLEN: u32 = 4;

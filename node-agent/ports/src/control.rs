@@ -14,7 +14,7 @@ use transport::frame::{Reader, Writer};
 use transport::text::Text;
 
 use crate::names::{Contact, HOME, Listing, Port};
-use crate::users::{Party, Trust};
+use crate::users::{Party, Trust, User};
 
 /// The first message of a conversation.
 #[derive(Debug, Serialize, Deserialize)]
@@ -86,6 +86,31 @@ pub struct Client {
     pub inode: u64,
     /// So far, in both directions, if it is relayed.
     pub bytes: Option<u64>,
+}
+
+impl Row {
+    /// Removes what `uid` may not see. Root and the users who own or serve the port see everything. Other users see their own
+    /// connections, the server if they have one, and how many connections there are.
+    pub(crate) fn visible_to(mut self, uid: u32) -> Row {
+        let Some(usage) = &mut self.usage else { return self };
+        let is_own = |party: &Party| party.user.uid == uid;
+        if uid == 0 || uid == self.port.uid || usage.server.as_ref().is_some_and(is_own) {
+            return self;
+        }
+        usage.server.take_if(|_| !usage.clients.iter().any(|client| is_own(&client.party)));
+        for client in usage.clients.iter_mut().filter(|client| !is_own(&client.party)) {
+            let party = Party { node: Text::default(), pid: 0, program: Text::default(), user: User::NOBODY };
+            *client = Client { party, inode: 0, bytes: None };
+        }
+        self
+    }
+}
+
+impl Usage {
+    /// Returns the connections whose clients the user who asked may see.
+    pub fn visible_clients(self) -> impl Iterator<Item = Client> {
+        self.clients.into_iter().filter(|client| client.inode != 0)
+    }
 }
 
 /// All ports of the cluster; `root` is the directory of all homes.

@@ -12,6 +12,7 @@ use std::process::Stdio;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use migration::sys::untrusted::Untrusted;
 use migration::sys::{confine, messages, readiness};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
@@ -187,7 +188,7 @@ fn hear<T: serde::de::DeserializeOwned>(socket: impl AsFd) -> io::Result<(T, Vec
     let received = messages::receive(socket.as_fd(), &mut buffer, false)?;
     let message = wire::decode(&buffer[..received.bytes])
         .map_err(|_| io::Error::other("the user's worker has ended"))?;
-    Ok((message, received.descriptors))
+    Ok((message, received.descriptors.into_iter().map(Untrusted::into_inner).collect()))
 }
 
 /// The hidden verb of the `homing` command that runs [`main`].

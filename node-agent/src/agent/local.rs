@@ -1,16 +1,16 @@
 //! The socket on which the agent answers the command line.
 
-use std::collections::HashMap;
 use std::fs;
 use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use cluster::queue::Owner;
+use machine::client::ClientStream;
 use machine::exit::{ExitCode, Failure};
-use migration::sys::{Errno, peer};
+use machine::shares::{Claim, Shares};
+use migration::sys::{Errno, peer, sockopt};
 use tokio::net::unix::UCred;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
@@ -46,36 +46,35 @@ pub(super) async fn bind(socket: &Path) -> Result<UnixListener, AgentError> {
         _ => {}
     }
     let listener = UnixListener::bind(socket).map_err(failed)?;
+    sockopt::refuse_descriptors(listener.as_fd());
     fs::set_permissions(socket, fs::Permissions::from_mode(0o666)).map_err(failed)?;
     Ok(listener)
 }
 
 /// Answers clients until the agent ends.
 pub(super) async fn serve(listener: UnixListener, events: mpsc::Sender<Event>) {
-    let guests = Guests::default();
+    let places = Places::default();
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, credentials)) = ClientStream::accept(&listener).await else {
             // Out of descriptors, most likely: it passes when a client leaves.
             sleep(ACCEPT_RETRY).await;
             continue;
         };
-        let Ok(credentials) = stream.peer_cred() else { continue };
         let Ok(owner) = owner(&stream, &credentials) else { continue };
         let client = Connected::of(&stream, credentials.pid());
-        if let Some(seat) = guests.seat(owner.uid) {
+        if let Some(place) = places.claim(owner.uid) {
             let events = events.clone();
             tokio::spawn(async move {
                 converse(stream, client, owner, events).await;
-                drop(seat);
+                drop(place);
             });
         }
     }
 }
 
 /// Talks to one client until it leaves, breaks the rules or stops reading.
-async fn converse(stream: UnixStream, client: Connected, owner: Owner, events: mpsc::Sender<Event>) {
-    let (reader, writer) = stream.into_split();
-    let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
+async fn converse(stream: ClientStream, client: Connected, owner: Owner, events: mpsc::Sender<Event>) {
+    let (mut reader, mut writer) = (Reader::new(&stream), Writer::new(&stream));
     if writer.send(&Greeting::ours(), &[]).await.is_err() {
         return;
     }
@@ -128,43 +127,27 @@ fn take_over(job: &mut NewJob, client: &Connected, owner: &Owner) -> Result<(), 
 }
 
 /// As whom a client's jobs run.
-fn owner(stream: &UnixStream, credentials: &UCred) -> Result<Owner, Errno> {
+fn owner(stream: &ClientStream, credentials: &UCred) -> Result<Owner, Errno> {
     let groups = peer::groups(stream.as_fd())?;
     Ok(Owner { uid: credentials.uid(), gid: credentials.gid(), groups })
 }
 
 /// Counts clients by user, so that neither one user nor one with many names can take all descriptors.
-#[derive(Clone, Default)]
-struct Guests(Arc<Mutex<HashMap<u32, usize>>>);
+struct Places {
+    of_root: Shares,
+    of_others: Shares,
+}
 
-impl Guests {
-    fn seat(&self, uid: u32) -> Option<Seat> {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let others: usize = counts.iter().filter(|(user, _)| **user != 0).map(|(_, count)| count).sum();
-        if counts.get(&uid).is_some_and(|count| *count >= CLIENTS_PER_UID_MAX)
-            || uid != 0 && others >= CLIENTS_MAX
-        {
-            return None;
-        }
-        *counts.entry(uid).or_default() += 1;
-        Some(Seat { guests: self.clone(), uid })
+impl Default for Places {
+    fn default() -> Places {
+        let shares = || Shares::new(CLIENTS_MAX, CLIENTS_PER_UID_MAX);
+        Places { of_root: shares(), of_others: shares() }
     }
 }
 
-struct Seat {
-    guests: Guests,
-    uid: u32,
-}
-
-impl Drop for Seat {
-    fn drop(&mut self) {
-        let mut counts = self.guests.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = counts.get_mut(&self.uid) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.uid);
-            }
-        }
+impl Places {
+    fn claim(&self, uid: u32) -> Option<Claim> {
+        if uid == 0 { &self.of_root } else { &self.of_others }.claim(uid, 1).ok()
     }
 }
 
@@ -183,10 +166,10 @@ const WRITE_MAX: Duration = Duration::from_secs(10);
 /// Responses that wait for a slow client.
 const RESPONSES_MAX: usize = 64;
 
-const CLIENTS_PER_UID_MAX: usize = 16;
+const CLIENTS_PER_UID_MAX: u64 = 16;
 
 /// Of all users but root, who must always get in.
-const CLIENTS_MAX: usize = 512;
+const CLIENTS_MAX: u64 = 512;
 
 #[cfg(test)]
 mod tests {
@@ -243,23 +226,21 @@ mod tests {
     }
 
     #[test]
-    fn one_user_has_so_many_seats_and_no_more() {
-        let guests = Guests::default();
-        let seats: Vec<_> = (0..CLIENTS_PER_UID_MAX).map(|_| guests.seat(7).unwrap()).collect();
-        assert!(guests.seat(7).is_none());
-        assert!(guests.seat(8).is_some());
-        drop(seats);
-        assert!(guests.seat(7).is_some());
+    fn one_user_has_so_many_places_and_no_more() {
+        let places = Places::default();
+        let claims: Vec<_> = (0..CLIENTS_PER_UID_MAX).map(|_| places.claim(7).unwrap()).collect();
+        assert!(places.claim(7).is_none());
+        assert!(places.claim(8).is_some());
+        drop(claims);
+        assert!(places.claim(7).is_some());
     }
 
     /// In a user namespace one user is given 65,536.
     #[test]
-    fn many_users_have_so_many_seats_together_and_root_has_its_own() {
-        let guests = Guests::default();
-        let seats: Vec<_> = (1..10_000).filter_map(|uid| guests.seat(uid)).collect();
-        assert_eq!(seats.len(), CLIENTS_MAX);
-        assert!(guests.seat(0).is_some());
-        drop(seats);
-        assert!(guests.0.lock().unwrap().is_empty());
+    fn many_users_have_so_many_places_together_and_root_has_its_own() {
+        let places = Places::default();
+        let claims: Vec<_> = (1..10_000).filter_map(|uid| places.claim(uid)).collect();
+        assert_eq!(claims.len() as u64, CLIENTS_MAX);
+        assert!(places.claim(0).is_some());
     }
 }

@@ -127,8 +127,8 @@ fn of_port(Row { home, port, usage }: Row) -> Option<impl Iterator<Item = Connec
         at: node.into(),
     };
     let (usage, by) = (usage?, format!("{home}/{}", port.name));
-    let to = talker(usage.server?);
-    Some(usage.clients.into_iter().map(move |client| Connection {
+    let to = talker(usage.server.clone()?);
+    Some(usage.visible_clients().map(move |client| Connection {
         from: talker(client.party),
         to: to.clone(),
         by: by.clone(),

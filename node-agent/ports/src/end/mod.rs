@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use migration::sys::messages::peek_from;
 use migration::sys::readiness;
+use migration::sys::untrusted::Untrusted;
 use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_passcred;
 use rustix::net::{Shutdown, UCred};
@@ -26,7 +27,7 @@ pub(crate) type EndId = (u64, Shape);
 /// Dropped without [`End::release`], it resets the connection.
 pub(crate) struct End {
     /// Watched for reading alone: each read of the program would wake the relay otherwise.
-    descriptor: AsyncFd<OwnedFd>,
+    descriptor: AsyncFd<Untrusted>,
     shape: Shape,
     pub(crate) id: EndId,
     /// Bytes of the read whose last byte, or whose message, is left unread.
@@ -50,6 +51,11 @@ pub(crate) enum Ending {
 impl End {
     /// A pipe must not wait; a socket may.
     pub(crate) fn new(descriptor: OwnedFd, shape: Shape) -> io::Result<End> {
+        let descriptor = match shape {
+            Shape::Socket(_) => Untrusted::new(descriptor),
+            // The relay has opened it, and it carries no descriptors.
+            Shape::PipeReader | Shape::PipeWriter => Untrusted::harmless(descriptor),
+        };
         if let Shape::Socket(kind) = shape {
             peek_from(descriptor.as_fd(), 0)?;
             // Only credentials tell an empty message from the end.
@@ -57,7 +63,7 @@ impl End {
         }
         Ok(End {
             id: (rustix::fs::fstat(&descriptor)?.st_ino, shape),
-            descriptor: readiness::readable(descriptor)?,
+            descriptor: readiness::untrusted(descriptor, false)?,
             shape,
             held: Cell::new(None),
             too_long_to_hold: Cell::new(usize::MAX),

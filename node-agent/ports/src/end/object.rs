@@ -4,7 +4,8 @@ use std::os::fd::OwnedFd;
 use std::{fs, io};
 
 use homing_port::{BODY_BYTES_MAX, SEALS};
-use rustix::fs::{FileType, OFlags, fcntl_get_seals, fcntl_getfl, fstat};
+use migration::sys::untrusted::Untrusted;
+use rustix::fs::{AtFlags, FileType, OFlags, StatxFlags, fcntl_get_seals, fcntl_getfl, statx};
 use rustix::net::sockopt::{socket_acceptconn, socket_domain, socket_type};
 use rustix::net::{AddressFamily, getpeername};
 use serde::{Deserialize, Serialize};
@@ -35,7 +36,7 @@ pub(crate) enum Shape {
 }
 
 /// What they are; an error names the first one that cannot cross.
-pub(crate) fn identify(descriptors: Vec<OwnedFd>) -> io::Result<Vec<(Object, OwnedFd)>> {
+pub(crate) fn identify(descriptors: Vec<Untrusted>) -> io::Result<Vec<(Object, Untrusted)>> {
     let refuse = |descriptor: &OwnedFd| {
         // The name of a file is not for all who read the events.
         let what = fs::read_link(unix::path_of(descriptor)).ok().filter(|what| what.is_relative());
@@ -53,8 +54,10 @@ pub(crate) fn identify(descriptors: Vec<OwnedFd>) -> io::Result<Vec<(Object, Own
 fn object(descriptor: &OwnedFd) -> Option<Object> {
     // The relay is root, and must do no more with it than its sender could.
     let access = fcntl_getfl(descriptor).ok()? & (OFlags::RWMODE | OFlags::PATH);
-    let file = fstat(descriptor).ok()?;
-    match FileType::from_raw_mode(file.st_mode) {
+    // `fstat` would wait for the server of a FUSE or network file system.
+    let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+    let file = statx(descriptor, "", cached, StatxFlags::TYPE | StatxFlags::SIZE).ok()?;
+    match FileType::from_raw_mode(file.stx_mode.into()) {
         FileType::Fifo if access == OFlags::RDONLY => Some(Object::End(Shape::PipeReader)),
         FileType::Fifo if access == OFlags::WRONLY => Some(Object::End(Shape::PipeWriter)),
         FileType::Socket if socket_domain(descriptor) == Ok(AddressFamily::UNIX) => {
@@ -67,8 +70,7 @@ fn object(descriptor: &OwnedFd) -> Option<Object> {
             }
         }
         FileType::RegularFile
-            if fcntl_get_seals(descriptor).ok()?.contains(SEALS)
-                && file.st_size.unsigned_abs() <= BODY_BYTES_MAX =>
+            if fcntl_get_seals(descriptor).ok()?.contains(SEALS) && file.stx_size <= BODY_BYTES_MAX =>
         {
             Some(Object::Memory { position: rustix::fs::tell(descriptor).ok()? })
         }

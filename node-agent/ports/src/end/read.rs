@@ -6,13 +6,13 @@
 
 use std::cell::RefCell;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use bytes::Bytes;
 use machine::sockets;
-use migration::sys::messages::{Received, peek_from, receive};
-use rustix::io::Errno;
+use migration::sys::messages::{Received, peek_from, receive, receive_bytes};
+use migration::sys::untrusted::Untrusted;
 use rustix::net::{RecvFlags, recv};
 use tokio::time::timeout;
 use transport::frame::TAIL_BYTES_MAX;
@@ -21,7 +21,7 @@ use super::{End, Object, Shape, identify};
 use crate::names::Kind;
 
 pub(crate) enum Read {
-    Message(Bytes, Vec<(Object, OwnedFd)>),
+    Message(Bytes, Vec<(Object, Untrusted)>),
     /// The program sends no more.
     Over,
 }
@@ -141,12 +141,13 @@ impl End {
     /// Reads what was peeked at.
     fn take(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
-            match recv(&self.descriptor, &mut *buffer, RecvFlags::DONTWAIT) {
-                Err(Errno::CONNRESET) => self.was_reset.set(true),
-                Err(Errno::AGAIN) => {
+            // A program that has kept a copy of the socket can put other messages, with descriptors, in its place.
+            match receive_bytes(self.descriptor.as_fd(), buffer) {
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => self.was_reset.set(true),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     return Err(io::Error::other("a program reads a socket that it has given away"));
                 }
-                taken => return Ok(taken?.0),
+                taken => return taken,
             }
         }
     }

@@ -10,11 +10,13 @@ use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use machine::{proc, sockets};
 use migration::sys::messages::{Received, receive};
+use migration::sys::untrusted::Untrusted;
 use rustix::io::Errno;
 use rustix::net::SocketAddrUnix;
 use tokio::io::Interest;
-use tokio::task::spawn_local;
+use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
 
 use super::line::{Heard, Line};
@@ -47,7 +49,7 @@ struct Sessions(HashMap<Sender, Weak<Session>>);
 
 pub(super) async fn serve(mirror: &Rc<Mirror>) {
     let mut sessions = Sessions::default();
-    let read = |socket: &OwnedFd| {
+    let read = |socket: &Untrusted| {
         with_buffer(|buffer| {
             receive(socket.as_fd(), buffer, false)
                 .map(|received| (Bytes::copy_from_slice(&buffer[..received.bytes]), received))
@@ -58,7 +60,7 @@ pub(super) async fn serve(mirror: &Rc<Mirror>) {
             Ok(Ok((bytes, received))) => sessions.send(mirror, bytes, received).await,
             Ok(Err(error)) => Err(error),
             Err(_) => {
-                sessions.end(|session| session.used_at.get().elapsed() >= IDLE_MAX);
+                sessions.end(|_, session| session.used_at.get().elapsed() >= IDLE_MAX);
                 Ok(())
             }
         };
@@ -87,11 +89,7 @@ impl Sessions {
     }
 
     async fn begin(&mut self, mirror: &Rc<Mirror>, sender: Sender, pid: u32) -> io::Result<Rc<Session>> {
-        if self.0.len() >= SESSIONS_MAX {
-            let oldest =
-                self.0.values().map(|session| Some(session.upgrade()?.used_at.get())).min().flatten();
-            self.end(|session| Some(session.used_at.get()) == oldest);
-        }
+        self.make_room(mirror, sender.user.uid).await;
         let client = Party::new(&mirror.relay.settings.node_name, pid, sender.user.clone());
         let (line, ticket) = mirror.open(client, Kind::Datagram, !sender.address.is_empty()).await?;
         // Like a right, an address may lead to any service of this node.
@@ -109,8 +107,41 @@ impl Sessions {
         Ok(session)
     }
 
-    fn end(&mut self, is_due: impl Fn(&Session) -> bool) {
-        let due = self.0.extract_if(|_, session| session.upgrade().is_none_or(|session| is_due(&session)));
+    /// Makes room for another session of a user, at the expense of that user alone.
+    async fn make_room(&mut self, mirror: &Mirror, uid: u32) {
+        self.end(|_, _| false);
+        let count = self.last_uses(uid).count();
+        if count >= SESSIONS_UNCHECKED && count.is_multiple_of(CHECK_EVERY) {
+            let bound = spawn_blocking(sockets::bound_addresses).await.unwrap_or_default();
+            let is_gone = |sender: &Sender| !sender.address.is_empty() && !bound.contains(&sender.address);
+            // A sender in another network namespace is not listed, so the most recent ones are kept in any case.
+            let mut uses: Vec<Instant> = self.last_uses(uid).collect();
+            uses.sort_unstable();
+            let recent = uses.into_iter().nth_back(SESSIONS_UNCHECKED - CHECK_EVERY - 1);
+            self.end(|sender, session| {
+                sender.user.uid == uid && is_gone(sender) && Some(session.used_at.get()) < recent
+            });
+        }
+        if self.last_uses(uid).count() >= SESSIONS_MAX {
+            let oldest = self.last_uses(uid).min();
+            self.end(|sender, session| sender.user.uid == uid && Some(session.used_at.get()) == oldest);
+            mirror.relay.note(format!(
+                "{} sends to port {} from more than {SESSIONS_MAX} sockets; those idle longest get no replies",
+                proc::user_name(uid),
+                mirror.name
+            ));
+        }
+    }
+
+    fn last_uses(&self, uid: u32) -> impl Iterator<Item = Instant> {
+        let own = self.0.iter().filter(move |(sender, _)| sender.user.uid == uid);
+        own.filter_map(|(_, session)| Some(session.upgrade()?.used_at.get()))
+    }
+
+    fn end(&mut self, is_due: impl Fn(&Sender, &Session) -> bool) {
+        let due = self
+            .0
+            .extract_if(|sender, session| session.upgrade().is_none_or(|session| is_due(sender, &session)));
         due.filter_map(|(_, session)| session.upgrade())
             .for_each(|session| session.outlet.end(Ending::Clean));
     }
@@ -118,7 +149,7 @@ impl Sessions {
 
 impl Drop for Sessions {
     fn drop(&mut self) {
-        self.end(|_| true);
+        self.end(|_, _| true);
     }
 }
 
@@ -160,6 +191,14 @@ async fn locate(mirror: &Mirror, sender: &Sender) -> io::Result<(SocketAddrUnix,
     Ok((SocketAddrUnix::new(unix::path_of(&file))?, Some(file)))
 }
 
-const SESSIONS_MAX: usize = 256;
+/// Of one user at one port.
+const SESSIONS_MAX: usize = 1024;
+
+/// From so many sessions of a user on, those whose sockets were closed are ended.
+const SESSIONS_UNCHECKED: usize = 256;
+
+/// That check lists all sockets of the node, so it is made only after so many new sessions.
+const CHECK_EVERY: usize = 64;
+
 const IDLE_MAX: Duration = Duration::from_secs(600);
 const FULL_PAUSE: Duration = Duration::from_millis(2);

@@ -5,44 +5,42 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use machine::client::ClientStream;
+use machine::shares::Shares;
+use machine::sockets::{self, Open};
 use tokio::net::UnixListener;
-use tokio::sync::Semaphore;
-use tokio::task::spawn_local;
+use tokio::net::unix::UCred;
+use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
 use transport::NodeId;
 use transport::frame::{FrameError, Reader, Writer};
 
 use super::protocol::Opening;
 use super::{Relay, home};
-use crate::control::{Conversation, FromRelay, Question, Row, Usage};
+use crate::control::{FromRelay, Question, Row, Usage};
 use crate::names::{Contact, Name};
+use crate::users::Party;
 
 pub(super) async fn serve(relay: &Rc<Relay>, listener: UnixListener) {
-    let mut places = HashMap::new();
+    let [of_root, of_others] = [(); 2].map(|()| Shares::new(QUESTIONS_MAX, QUESTIONS_PER_USER_MAX));
     loop {
-        let accepted =
-            listener.accept().await.and_then(|(stream, _)| Ok((stream.peer_cred()?.uid(), stream)));
-        let Ok((uid, stream)) = accepted else {
+        let Ok((stream, caller)) = ClientStream::accept(&listener).await else {
             sleep(ACCEPT_AGAIN).await;
             continue;
         };
-        let places =
-            Rc::clone(places.entry(uid).or_insert_with(|| Rc::new(Semaphore::new(QUESTIONS_PER_USER_MAX))));
-        let (relay, (reader, writer)) = (Rc::clone(relay), stream.into_split());
+        let places = if caller.uid() == 0 { &of_root } else { &of_others };
+        let Ok(place) = places.claim(caller.uid(), 1) else { continue };
+        let relay = Rc::clone(relay);
         spawn_local(async move {
-            if let Ok(_place) = places.try_acquire() {
-                // Whoever has gone needs no answer.
-                let _ = answer(&relay, uid, (Reader::new(reader), Writer::new(writer))).await;
-            }
+            // Whoever has gone needs no answer.
+            let _ = answer(&relay, caller, &stream).await;
+            drop(place);
         });
     }
 }
 
-async fn answer(
-    relay: &Rc<Relay>,
-    uid: u32,
-    (mut reader, mut writer): Conversation,
-) -> Result<(), FrameError> {
+async fn answer(relay: &Rc<Relay>, caller: UCred, stream: &ClientStream) -> Result<(), FrameError> {
+    let (uid, mut reader, mut writer) = (caller.uid(), Reader::new(stream), Writer::new(stream));
     match reader.recv().await?.map(|(question, _)| question) {
         Some(Question::Attach(node, trust)) if uid == rustix::process::geteuid().as_raw() => {
             if node != relay.settings.node_id {
@@ -64,10 +62,10 @@ async fn answer(
                 }
             }
         }
-        Some(Question::Who(inode)) => writer.send(&relay.tickets.client(inode.into()), &[]).await,
+        Some(Question::Who(inode)) => writer.send(&who(relay, caller, inode).await, &[]).await,
         Some(Question::List) => {
-            for row in list(relay).await {
-                writer.send(&row, &[]).await?;
+            for row in list(relay, uid).await {
+                writer.send(&row.visible_to(uid), &[]).await?;
             }
             Ok(())
         }
@@ -75,12 +73,25 @@ async fn answer(
     }
 }
 
-async fn list(relay: &Rc<Relay>) -> Vec<Row> {
+/// Names a client only to root, to its own user, and to the process that has its connection.
+async fn who(relay: &Relay, caller: UCred, inode: u32) -> Option<Party> {
+    let client = relay.tickets.client(inode.into())?;
+    if [0, client.user.uid].contains(&caller.uid()) {
+        return Some(client);
+    }
+    let has_connection = move || {
+        let connection = Open::Socket(sockets::by_inode(inode)?.peer?.into());
+        sockets::open_in(caller.pid()?.unsigned_abs()).find(|(_, open)| *open == connection)
+    };
+    spawn_blocking(has_connection).await.ok()?.map(|_| client)
+}
+
+async fn list(relay: &Rc<Relay>, uid: u32) -> Vec<Row> {
     let homes: Vec<_> =
         relay.nodes.known.borrow().values().map(|node| (node.member.clone(), node.listing.clone())).collect();
     let asked =
         homes.into_iter().filter(|(_, listing)| listing.needs_relays()).map(async |(member, listing)| {
-            let mut usage = timeout(USAGE_MAX, usage(relay, member.id)).await.unwrap_or_default();
+            let mut usage = timeout(USAGE_MAX, usage(relay, uid, member.id)).await.unwrap_or_default();
             listing.ports.into_iter().map(move |port| Row {
                 home: member.name.clone(),
                 usage: usage.remove(&port.name),
@@ -90,12 +101,12 @@ async fn list(relay: &Rc<Relay>) -> Vec<Row> {
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-async fn usage(relay: &Rc<Relay>, node: NodeId) -> HashMap<Name, Usage> {
+async fn usage(relay: &Rc<Relay>, uid: u32, node: NodeId) -> HashMap<Name, Usage> {
     if node == relay.settings.node_id {
         return home::usage(relay).await;
     }
     let mut all = HashMap::new();
-    if let Ok((_, mut answers)) = relay.open(node, Opening::Usage).await {
+    if let Ok((_, mut answers)) = relay.open(node, uid, Opening::Usage).await {
         while let Ok(Some(((name, usage), _))) = answers.frames.recv().await {
             all.insert(name, usage);
         }
@@ -103,6 +114,10 @@ async fn usage(relay: &Rc<Relay>, node: NodeId) -> HashMap<Name, Usage> {
     all
 }
 
-const QUESTIONS_PER_USER_MAX: usize = 64;
+const QUESTIONS_PER_USER_MAX: u64 = 64;
+
+/// Of all users but root, since the agent must always get in.
+const QUESTIONS_MAX: u64 = 1024;
+
 const USAGE_MAX: Duration = Duration::from_secs(3);
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);

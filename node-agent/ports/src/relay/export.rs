@@ -1,14 +1,13 @@
 //! Descriptors that a program sends to another node: the relay keeps each, and serves it over a line of its own.
 
-use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::FileExt;
 use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use machine::sockets;
 use migration::sys::readiness;
+use migration::sys::untrusted::Untrusted;
 use rustix::fs::{Mode, OFlags, fstat};
 use rustix::net::{SocketFlags, accept_with};
 use tokio::io::unix::AsyncFd;
@@ -26,29 +25,30 @@ use crate::unix;
 use crate::users::Party;
 
 pub(super) fn all(
-    rights: Vec<(Object, OwnedFd)>,
+    rights: Vec<(Object, Untrusted)>,
     parent: &Ticket,
     may_circle: bool,
 ) -> io::Result<Vec<Departure>> {
-    let one = |(object, descriptor): (Object, OwnedFd)| -> io::Result<Departure> {
+    let one = |(object, descriptor): (Object, Untrusted)| -> io::Result<Departure> {
         let (ticket, right) = (parent.for_right()?, Right { object: object.clone(), leads: false, hops: 0 });
         Ok(match object {
             Object::End(shape) => end(descriptor, shape, ticket, may_circle)?,
             Object::Listener(kind) => (
                 right,
+                parent.uid(),
                 Box::new(move |line| {
                     ticket.run(async move |ticket| listen(descriptor, kind, line, ticket).await)
                 }),
             ),
             _ => {
-                (right, Box::new(move |line| ticket.run(async move |_| copy(descriptor.into(), line).await)))
+                (right, parent.uid(), Box::new(move |line| drop(spawn_local(copy(descriptor, line, ticket)))))
             }
         })
     };
     rights.into_iter().map(one).collect()
 }
 
-fn end(descriptor: OwnedFd, shape: Shape, ticket: Ticket, may_circle: bool) -> io::Result<Departure> {
+fn end(descriptor: Untrusted, shape: Shape, ticket: Ticket, may_circle: bool) -> io::Result<Departure> {
     let id = (fstat(&descriptor)?.st_ino, shape);
     let opposite = match shape {
         Shape::Socket(_) => sockets::peer_of(&descriptor).map(|peer| (peer.inode.into(), shape)),
@@ -66,17 +66,18 @@ fn end(descriptor: OwnedFd, shape: Shape, ticket: Ticket, may_circle: bool) -> i
     let right =
         Right { object: Object::End(shape), leads, hops: if may_circle { next_hop(hops)? } else { 0 } };
     let ours = ours.as_ref().map(Rc::downgrade).unwrap_or_default();
+    let uid = ticket.uid();
     let start = move |line| match ours.upgrade() {
         Some(junction) => drop(spawn_local(splice::onto(junction, given, line, ticket))),
         None => lend(given, line, ticket, !leads),
     };
-    Ok((right, Box::new(start)))
+    Ok((right, uid, Box::new(start)))
 }
 
 /// Whether a pipe waits is shared by all copies of a descriptor, so it is opened anew.
-fn unshared(descriptor: OwnedFd, shape: Shape) -> io::Result<OwnedFd> {
+fn unshared(descriptor: Untrusted, shape: Shape) -> io::Result<OwnedFd> {
     let access = match shape {
-        Shape::Socket(_) => return Ok(descriptor),
+        Shape::Socket(_) => return Ok(descriptor.into_inner()),
         Shape::PipeReader => OFlags::RDONLY,
         Shape::PipeWriter => OFlags::WRONLY,
     };
@@ -101,11 +102,20 @@ pub(super) fn next_hop(hops: u8) -> io::Result<u8> {
     (hops < HOPS_MAX).then(|| hops + 1).ok_or_else(circles)
 }
 
-async fn copy(memory: File, line: Line) -> io::Result<()> {
+async fn copy(memory: Untrusted, mut line: Line, ticket: Ticket) {
+    if let Err(error) = send_content(&memory, &line).await {
+        return ticket.complain(&error);
+    }
+    drop((memory, ticket));
+    // The stream counts towards the user's share of the link until the other relay has read it.
+    while let Heard::Word(_) = line.hear().await {}
+}
+
+async fn send_content(memory: &OwnedFd, line: &Line) -> io::Result<()> {
     let mut offset = 0;
     while line.outlet.room().await {
         let mut piece = vec![0; PIECE_BYTES];
-        let count @ 1.. = memory.read_at(&mut piece, offset)? else { break };
+        let count @ 1.. = rustix::io::pread(memory, &mut piece[..], offset)? else { break };
         piece.truncate(count);
         line.outlet.send(piece.into(), Vec::new());
         offset += count as u64;
@@ -115,8 +125,8 @@ async fn copy(memory: File, line: Line) -> io::Result<()> {
 }
 
 /// Accepts for whoever has the listener now, until he closes it.
-async fn listen(listener: OwnedFd, kind: Kind, mut line: Line, ticket: &Ticket) -> io::Result<()> {
-    let (listener, outlet) = (readiness::readable(listener)?, line.outlet.clone());
+async fn listen(listener: Untrusted, kind: Kind, mut line: Line, ticket: &Ticket) -> io::Result<()> {
+    let (listener, outlet) = (readiness::untrusted(listener, false)?, line.outlet.clone());
     tokio::select! {
         () = async { while let Heard::Word(_) = line.hear().await {} } => Ok(()),
         failed = accept_all(&listener, kind, &outlet, ticket) => failed,
@@ -124,7 +134,7 @@ async fn listen(listener: OwnedFd, kind: Kind, mut line: Line, ticket: &Ticket) 
 }
 
 async fn accept_all(
-    listener: &AsyncFd<OwnedFd>,
+    listener: &AsyncFd<Untrusted>,
     kind: Kind,
     outlet: &Outlet,
     parent: &Ticket,
@@ -134,18 +144,26 @@ async fn accept_all(
             listener.readable().await?.clear_ready();
         }
         // Whether it waits is up to a program that has kept a copy.
-        let copy = listener.get_ref().try_clone()?;
-        let connection = match spawn_blocking(move || accept_with(copy, SocketFlags::CLOEXEC)).await? {
+        let copy = Untrusted::new(listener.get_ref().try_clone()?);
+        let connection = match spawn_blocking(move || {
+            accept_with(copy, SocketFlags::CLOEXEC).map(Untrusted::new)
+        })
+        .await?
+        {
             Err(rustix::io::Errno::AGAIN) => continue,
             accepted => accepted?,
         };
         let client = Party::behind(&connection, &parent.relay.settings.node_name)?;
-        let end = Rc::new(End::new(connection, Shape::Socket(kind))?);
+        let end = Rc::new(End::new(connection.into_inner(), Shape::Socket(kind))?);
         let Ok(ticket) = parent.for_right().inspect_err(|error| parent.complain(error)) else { continue };
         let right = Right { object: Object::Accepted(client), leads: false, hops: 0 };
         outlet.send(
             Bytes::new(),
-            vec![(right, Box::new(move |line| Junction::start(end, line, ticket, Role::CLIENT)))],
+            vec![(
+                right,
+                parent.uid(),
+                Box::new(move |line| Junction::start(end, line, ticket, Role::CLIENT)),
+            )],
         );
     }
     Ok(())

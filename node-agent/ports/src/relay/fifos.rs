@@ -106,12 +106,15 @@ impl Mirror {
 
     async fn open(&self) -> io::Result<Stream> {
         let (name, uid) = (&self.port.name, self.port.uid);
-        let mut stream = self.relay.open(self.home, Opening::OwnedFifo { name: name.clone(), uid }).await?;
+        let link = self.relay.await_link(self.home).await?;
+        let claim = self.relay.await_stream(&link, uid).await;
+        let mut stream = link.open_claimed(claim, Opening::OwnedFifo { name: name.clone(), uid }).await?;
         if let Ok(Some(((), _))) = stream.1.frames.recv().await {
             return Ok(stream);
         }
         // An older relay has dropped the stream. On a link that has ended this fails, so no other relay gets the request.
-        stream.1.link.open(Opening::Fifo(name.clone())).await
+        drop(stream);
+        link.open_claimed(self.relay.await_stream(&link, uid).await, Opening::Fifo(name.clone())).await
     }
 }
 

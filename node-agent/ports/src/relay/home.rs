@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use machine::proc;
 use machine::sockets::{self, Open};
+use migration::sys::untrusted::Untrusted;
 use rustix::fs::fstat;
 use rustix::net::SocketAddrUnix;
 use tokio::task::spawn_blocking;
@@ -36,14 +37,15 @@ pub(super) async fn answer(relay: Rc<Relay>, opening: Opening, mut stream: Strea
             let joined = async {
                 let traffic = relay.tickets.traffic(port.clone());
                 let mut ticket = relay.admit_in_turn(traffic, line.node(), &client.user).await?;
-                let socket = unix::socket(kind)?;
+                let socket = Untrusted::new(unix::socket(kind)?);
                 if has_address {
                     // The kernel chooses one, to which the server can reply.
                     rustix::net::bind(&socket, &SocketAddrUnix::new_unnamed())?;
                 }
                 name_client(&socket, client, &line, &mut ticket)?;
                 connect(&socket, &relay.settings.root.join(&port), &name, &ticket).await?;
-                Junction::start(Rc::new(End::new(socket, Shape::Socket(kind))?), line, ticket, Role::SERVER);
+                let end = End::new(socket.into_inner(), Shape::Socket(kind))?;
+                Junction::start(Rc::new(end), line, ticket, Role::SERVER);
                 io::Result::Ok(())
             };
             joined.await.unwrap_or_else(|error| relay.complain(&port, &error));
@@ -116,9 +118,10 @@ pub(super) async fn join(
     (client, line): (Party, Line),
     mut ticket: Ticket,
 ) -> io::Result<()> {
+    let socket = Untrusted::new(socket);
     name_client(&socket, client, &line, &mut ticket)?;
     ticket.worker.connect(&socket, file).await?;
-    Junction::start(Rc::new(End::new(socket, Shape::Socket(kind))?), line, ticket, Role::SERVER);
+    Junction::start(Rc::new(End::new(socket.into_inner(), Shape::Socket(kind))?), line, ticket, Role::SERVER);
     Ok(())
 }
 

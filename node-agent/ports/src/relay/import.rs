@@ -1,14 +1,13 @@
 //! Descriptors that come from another node: the program gets one of the same kind, whose other end is the relay's.
 
-use std::fs::{self, File};
-use std::io::{self, Seek, SeekFrom, Write};
+use std::fs;
+use std::io;
 use std::os::fd::OwnedFd;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use homing_port::{BODY_BYTES_MAX, SEALS};
-use rustix::fs::{MemfdFlags, Mode, fchown, fcntl_add_seals, memfd_create};
+use rustix::fs::{Mode, fchown};
 use rustix::io::ioctl_fionbio;
 use rustix::pipe::{PipeFlags, pipe_with};
 use tokio::time::sleep;
@@ -34,7 +33,7 @@ pub(super) async fn all(rights: Vec<(Right, Line)>, parent: &Ticket) -> io::Resu
                 theirs
             }
             Object::Listener(kind) => listener(kind, line, ticket).await?,
-            Object::Memory { position } => memory(position, line).await?,
+            Object::Memory { position } => memory(position, line, &ticket).await?,
             Object::Accepted(_) => return Err(io::ErrorKind::InvalidData.into()),
         });
     }
@@ -65,22 +64,16 @@ async fn ends(shape: Shape, ticket: &Ticket) -> io::Result<(End, OwnedFd)> {
     Ok((End::new(ours, opposite)?, theirs))
 }
 
-async fn memory(position: u64, mut line: Line) -> io::Result<OwnedFd> {
-    let mut memory =
-        File::from(memfd_create("homing-port", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
+async fn memory(position: u64, mut line: Line, ticket: &Ticket) -> io::Result<OwnedFd> {
+    let mut copy = ticket.relay.memfds.create(ticket.uid()).await?;
     loop {
         match line.hear().await {
-            Heard::Message(bytes, _) if memory.stream_position()? < BODY_BYTES_MAX => {
-                memory.write_all(&bytes)?
-            }
+            Heard::Message(bytes, _) => copy.append(&bytes).await?,
             Heard::Word(_) => {}
-            Heard::End(Ending::Clean) => break,
-            _ => return Err(io::Error::other("a memfd has come only in part")),
+            Heard::End(Ending::Clean) => return copy.finish(position),
+            Heard::End(Ending::Reset) => return Err(io::Error::other("a memfd has come only in part")),
         }
     }
-    fcntl_add_seals(&memory, SEALS)?;
-    memory.seek(SeekFrom::Start(position))?;
-    Ok(memory.into())
 }
 
 /// One without a name, to which the relay alone connects.

@@ -156,9 +156,7 @@ impl Junction {
                     self.outlet.say(Frame::StopReading);
                 }
             }
-            Heard::Word(Frame::Route(route)) => {
-                line.reroute(&self.ticket.relay, route, self.role.leads).await
-            }
+            Heard::Word(Frame::Route(route)) => line.reroute(&self.ticket, route, self.role.leads).await,
             Heard::Word(Frame::HalfClose) => self.end.shut(Shutdown::Write),
             Heard::Word(_) => self.end.shut(Shutdown::Read),
             Heard::End(ending) => return Ok(ControlFlow::Break(Some(ending))),

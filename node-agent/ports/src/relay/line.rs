@@ -1,7 +1,6 @@
 //! A line: one connection of programs between two relays, on whichever stream it runs at the moment.
 
 use std::collections::VecDeque;
-use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,11 +9,11 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::Relay;
 use super::ledger::Turn;
 use super::link::{Receiving, Stream};
 use super::outlet::Outlet;
 use super::protocol::{Frame, Opening, Right, Route, Token};
+use super::ticket::Ticket;
 use crate::end::Ending;
 
 /// Dropped, it makes the other relay's next send fail.
@@ -93,7 +92,8 @@ impl Line {
     }
 
     /// Does the part of an end in taking a detour out. Where the two cannot reach each other, it stays.
-    pub(super) async fn reroute(&mut self, relay: &Rc<Relay>, route: Route, leads: bool) {
+    pub(super) async fn reroute(&mut self, ticket: &Ticket, route: Route, leads: bool) {
+        let relay = &ticket.relay;
         match route {
             Route::Detour if leads => {
                 let mut token = Token::default();
@@ -109,7 +109,7 @@ impl Line {
                 self.outlet.say(Frame::Route(offer));
             }
             Route::Offer { node, token, sent } if !leads && self.followed.len() < FOLLOWED_MAX => {
-                if let Ok((sending, inlet)) = relay.open(node, Opening::Shortcut(token)).await {
+                if let Ok((sending, inlet)) = relay.open(node, ticket.uid(), Opening::Shortcut(token)).await {
                     let last = self.outlet.ledger().follow(token, sent);
                     self.outlet.switch(last, sending);
                     self.followed.push_back(inlet);

@@ -6,6 +6,8 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use machine::proc::user_name;
+use machine::shares::{Claim, Exceeded, Shares};
 use rangemap::RangeInclusiveSet;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
@@ -23,6 +25,9 @@ pub(super) struct Link {
     pub(super) node: Member,
     next_number: Cell<u64>,
     knows_ways: Cell<bool>,
+    /// The streams that this relay has opened.
+    streams: Shares,
+    stream_closed: Notify,
     /// Streams of rights whose message was not read yet, by their parent's number and their own.
     unclaimed: RefCell<HashMap<(u64, u64), Stream>>,
     arrived: Notify,
@@ -36,12 +41,26 @@ pub(super) struct Sending {
     link: Rc<Link>,
     number: u64,
     pub(super) frames: FrameSender,
+    _place: Option<Rc<Place>>,
 }
 
 pub(super) struct Receiving {
     pub(super) link: Rc<Link>,
     number: u64,
     pub(super) frames: FrameReceiver,
+    _place: Option<Rc<Place>>,
+}
+
+/// Held by both halves of a stream that this relay has opened.
+struct Place {
+    link: Rc<Link>,
+    _claim: Claim,
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.link.stream_closed.notify_waiters();
+    }
 }
 
 impl Link {
@@ -52,32 +71,56 @@ impl Link {
             node,
             next_number,
             knows_ways: Cell::new(false),
+            streams: Shares::new(STREAMS_MAX, STREAMS_MAX),
+            stream_closed: Notify::new(),
             unclaimed: RefCell::default(),
             arrived: Notify::new(),
             ended: RefCell::default(),
         })
     }
 
-    pub(super) async fn open(self: &Rc<Link>, opening: Opening) -> io::Result<Stream> {
+    /// Claims a stream for a user; fails if that user's share of the link is used up.
+    pub(super) fn try_claim(&self, uid: u32) -> io::Result<Claim> {
+        self.streams.claim(uid, 1).map_err(|Exceeded { held, .. }| {
+            io::Error::other(format!(
+                "{} has {held} connections and rights to {}, and the rest is kept for other users",
+                user_name(uid),
+                self.node.name
+            ))
+        })
+    }
+
+    /// Waits until a user's share of the link has room for a stream.
+    pub(super) async fn claim(&self, uid: u32) -> Claim {
+        loop {
+            match self.streams.claim(uid, 1) {
+                Ok(claim) => return claim,
+                Err(_) => self.stream_closed.notified().await,
+            }
+        }
+    }
+
+    pub(super) async fn open_claimed(self: &Rc<Link>, claim: Claim, opening: Opening) -> io::Result<Stream> {
+        let place = Rc::new(Place { link: Rc::clone(self), _claim: claim });
         let full = |_| io::Error::other(format!("too many connections go to {}", self.node.name));
         let opened = timeout(STREAM_WAIT_MAX, self.connection.open(Channel::Ports)).await.map_err(full)?;
         let (mut sender, receiver) = opened.map_err(io::Error::other)?;
         let number = self.next_number.replace(self.next_number.get() + 1);
         sender.send(&(number, opening), &[]).await.map_err(io::Error::other)?;
-        Ok(self.stream(number, sender, receiver))
+        Ok(self.stream(number, sender, receiver, Some(place)))
     }
 
     /// Takes the streams that the other relay opens, until the link is over.
     pub(super) async fn serve(self: &Rc<Link>, take: impl Fn(Opening, Stream) + Clone + 'static) {
         // Or the link is over.
-        let _ = self.open(Opening::KnowsWays).await;
+        let _ = self.open_claimed(self.claim(0).await, Opening::KnowsWays).await;
         while let Some((_, sender, mut receiver)) = self.connection.accept().await {
             let (link, take) = (Rc::clone(self), take.clone());
             spawn_local(async move {
                 let Ok(Some(((number, opening), _))) = receiver.recv::<(u64, Opening)>().await else {
                     return;
                 };
-                let stream = link.stream(number, sender, receiver);
+                let stream = link.stream(number, sender, receiver, None);
                 link.knows_ways.update(|knows| knows || matches!(opening, Opening::KnowsWays));
                 let Opening::Right { parent } = opening else { return take(opening, stream) };
                 if !link.ended.borrow().contains(&parent) && link.connection.end().is_none() {
@@ -90,10 +133,16 @@ impl Link {
         self.arrived.notify_waiters();
     }
 
-    fn stream(self: &Rc<Link>, number: u64, sender: FrameSender, receiver: FrameReceiver) -> Stream {
+    fn stream(
+        self: &Rc<Link>,
+        number: u64,
+        sender: FrameSender,
+        receiver: FrameReceiver,
+        place: Option<Rc<Place>>,
+    ) -> Stream {
         (
-            Sending { link: Rc::clone(self), number, frames: sender },
-            Receiving { link: Rc::clone(self), number, frames: receiver },
+            Sending { link: Rc::clone(self), number, frames: sender, _place: place.clone() },
+            Receiving { link: Rc::clone(self), number, frames: receiver, _place: place },
         )
     }
 }
@@ -103,9 +152,11 @@ impl Sending {
         self.link.knows_ways.get()
     }
 
-    /// A stream for a right that the next message names by this number.
-    pub(super) async fn branch(&self) -> io::Result<(u64, Stream)> {
-        let stream = self.link.open(Opening::Right { parent: self.number }).await?;
+    /// A stream for a right that the next message names by this number. Waits for a place in the user's share, which slows down a
+    /// sender whose receiver is behind.
+    pub(super) async fn branch(&self, uid: u32) -> io::Result<(u64, Stream)> {
+        let claim = timeout(STREAM_WAIT_MAX, self.link.claim(uid)).await?;
+        let stream = self.link.open_claimed(claim, Opening::Right { parent: self.number }).await?;
         Ok((stream.0.number, stream))
     }
 }
@@ -131,6 +182,9 @@ impl Drop for Receiving {
             self.link.unclaimed.borrow_mut().extract_if(|(parent, _), _| *parent == self.number).collect();
     }
 }
+
+/// The peer allows 4000, but QUIC returns the credit for closed streams only in steps of an eighth.
+const STREAMS_MAX: u64 = 3500;
 
 /// For a place among the streams of a link.
 const STREAM_WAIT_MAX: Duration = Duration::from_secs(10);

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use migration::sys::readiness;
+use migration::sys::untrusted::Untrusted;
 use rustix::net::{SocketFlags, accept_with};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -31,7 +32,7 @@ use crate::worker::Worker;
 /// A socket that stands for a port of another home.
 pub(super) struct Mirror {
     pub(super) relay: Rc<Relay>,
-    pub(super) socket: AsyncFd<OwnedFd>,
+    pub(super) socket: AsyncFd<Untrusted>,
     pub(super) port: Port,
     /// `HOME/NAME`.
     pub(super) name: String,
@@ -56,7 +57,7 @@ impl Mirror {
         let kind = port.kind.ok_or(io::ErrorKind::InvalidInput)?;
         let mirror = Rc::new(Mirror {
             relay: Rc::clone(relay),
-            socket: readiness::readable(socket)?,
+            socket: readiness::untrusted(Untrusted::new(socket), false)?,
             port: port.clone(),
             name: name.display().to_string(),
             home,
@@ -83,9 +84,9 @@ impl Mirror {
     async fn accept_all(self: &Rc<Mirror>, kind: Kind) {
         let mut refused = HashSet::new();
         loop {
-            let accepted = self
-                .socket
-                .async_io(Interest::READABLE, |socket| Ok(accept_with(socket, SocketFlags::CLOEXEC)?));
+            let accepted = self.socket.async_io(Interest::READABLE, |socket| {
+                Ok(Untrusted::new(accept_with(socket, SocketFlags::CLOEXEC)?))
+            });
             match accepted.await {
                 Ok(connection) => {
                     let queued = self.enqueue(connection, kind, &mut refused).await;
@@ -105,7 +106,7 @@ impl Mirror {
     /// `refused` are the users who have kept others waiting in that way for too long.
     async fn enqueue(
         self: &Rc<Mirror>,
-        connection: OwnedFd,
+        connection: Untrusted,
         kind: Kind,
         refused: &mut HashSet<u32>,
     ) -> io::Result<()> {
@@ -144,11 +145,22 @@ impl Mirror {
                 .is_some_and(|port| port.mode & 0o022 != 0 && !port.is_busy)
     }
 
-    async fn forward(&self, connection: OwnedFd, kind: Kind, client: Party, queued: Place) -> io::Result<()> {
+    async fn forward(
+        &self,
+        connection: Untrusted,
+        kind: Kind,
+        client: Party,
+        queued: Place,
+    ) -> io::Result<()> {
         let place = self.relay.await_place(client.user.uid, Pool::Outgoing).await?;
         let (line, ticket) = self.open_with(place, client, kind, false).await?;
         drop(queued);
-        Junction::start(Rc::new(End::new(connection, Shape::Socket(kind))?), line, ticket, Role::CLIENT);
+        Junction::start(
+            Rc::new(End::new(connection.into_inner(), Shape::Socket(kind))?),
+            line,
+            ticket,
+            Role::CLIENT,
+        );
         Ok(())
     }
 
@@ -173,7 +185,13 @@ impl Mirror {
             (self.relay.tickets.traffic(self.name.clone()), self.name.split('/').next().unwrap_or_default());
         let ticket = self.relay.send_off(traffic, place, home, &self.owner)?;
         let opening = Opening::Connect { name: self.port.name.clone(), kind, client, has_address };
-        Ok((Line::new(self.relay.open(self.home, opening).await?), ticket))
+        let link = self.relay.await_link(self.home).await?;
+        let claim = match kind {
+            // One task serves all senders of datagrams, so it must not wait for one of them.
+            Kind::Datagram => link.try_claim(ticket.uid())?,
+            _ => self.relay.await_stream(&link, ticket.uid()).await,
+        };
+        Ok((Line::new(link.open_claimed(claim, opening).await?), ticket))
     }
 }
 

@@ -13,6 +13,7 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::rc::{Rc, Weak};
@@ -20,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use machine::alert::Alert;
 use machine::exit::chain;
+use migration::sys::sockopt::refuse_descriptors;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -53,6 +55,7 @@ mod layout;
 mod ledger;
 mod line;
 mod link;
+mod memfds;
 mod mirror;
 mod mirror_files;
 mod node_ports;
@@ -88,6 +91,7 @@ struct Relay {
     trust: RefCell<Vec<Trust>>,
     nodes: nodes::Nodes,
     tickets: ticket::Tickets,
+    memfds: memfds::Memfds,
     /// By these it knows a descriptor whose other end is its own.
     ends: RefCell<HashMap<EndId, Weak<Junction>>>,
     /// Ends that programs have given away.
@@ -132,6 +136,7 @@ async fn serve(settings: Settings) -> io::Result<()> {
     let endpoint = endpoint.map_err(|error| io::Error::other(chain(&error)))?;
     let mut terminate = signal(SignalKind::terminate())?;
     let listener = UnixListener::bind(control::socket(&settings.root))?;
+    refuse_descriptors(listener.as_fd());
     fs::set_permissions(control::socket(&settings.root), Permissions::from_mode(0o666))?;
     let (notices, agent) = mpsc::channel(NOTED_MAX);
     let (alert, mut messages) = mpsc::unbounded_channel();
@@ -145,6 +150,7 @@ async fn serve(settings: Settings) -> io::Result<()> {
         trust: RefCell::default(),
         nodes: nodes::Nodes::default(),
         tickets: ticket::Tickets::default(),
+        memfds: memfds::Memfds::default(),
         ends: RefCell::default(),
         borrowed: RefCell::default(),
         offers: RefCell::default(),
@@ -155,7 +161,7 @@ async fn serve(settings: Settings) -> io::Result<()> {
         notices,
         agent: Mutex::new(agent),
     });
-    if let Err(error) = node_ports::serve(&own_ports(&relay.settings)) {
+    if let Err(error) = node_ports::serve(&relay, &own_ports(&relay.settings)) {
         relay.note(format!("the ports below {OF_THE_NODE}/ are missing: {error}"));
     }
     if let Err(error) = bypass::listen(&relay) {
@@ -191,6 +197,7 @@ impl Relay {
             }
             let has_names =
                 self.nodes.tidy(self.settings.lease) && attached_at.elapsed() < self.settings.lease;
+            self.memfds.collect();
             if self.tickets.tidy() || has_names {
                 needed_at = Instant::now();
             }

@@ -3,33 +3,58 @@
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
+use std::rc::Rc;
 use std::time::Duration;
 
 use homing_port::{Listener, Port};
 use machine::proc;
+use machine::shares::{Exceeded, Shares};
+use migration::sys::untrusted::Untrusted;
+use nix::sys::socket::{getsockopt, sockopt};
 use rustix::fs::Mode;
 use serde_json::{Value, json};
-use tokio::sync::Semaphore;
+use tokio::sync::mpsc;
+use tokio::task::spawn_local;
 
+use super::Relay;
 use crate::registrar::directory;
 
 /// Serves them in `directory` for as long as this process runs.
-pub(super) fn serve(directory: &Path) -> io::Result<()> {
+pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
     directory::make(directory)?;
-    let places = Arc::new(Semaphore::new(CLIENTS_MAX));
+    let (places, relay) = (Shares::new(CLIENTS_MAX, CLIENTS_PER_USER_MAX), Rc::clone(relay));
+    let (refusals, mut refused) = mpsc::channel(1);
+    spawn_local(async move {
+        while let Some((uid, Exceeded { held, .. })) = refused.recv().await {
+            let user = proc::user_name(uid);
+            relay.note(format!(
+                "a connection to a port below node/ was reset: {user} has {held} of them open"
+            ));
+        }
+    });
     for (name, tell) in
         [("time", time as fn() -> Value), ("process", process), ("memory", memory), ("device", device)]
     {
-        let (listener, places) = (Listener::at(&directory.join(name))?, Arc::clone(&places));
+        let (listener, places, refusals) =
+            (Listener::at(&directory.join(name))?, places.clone(), refusals.clone());
         rustix::fs::chmod(directory.join(name), Mode::from_raw_mode(0o666))?;
         std::thread::Builder::new().spawn(move || {
             loop {
-                match (listener.accept(), Arc::clone(&places).try_acquire_owned()) {
-                    (Ok(client), Ok(place)) => {
-                        drop(std::thread::Builder::new().spawn(move || (answer(&client, tell), drop(place))))
-                    }
-                    _ => std::thread::sleep(WHEN_FULL),
+                let Ok(client) = listener.accept().map(|client| Untrusted::new(client.0)) else {
+                    std::thread::sleep(ACCEPT_RETRY);
+                    continue;
+                };
+                let Ok(uid) = getsockopt(&client, sockopt::PeerCredentials).map(|peer| peer.uid()) else {
+                    continue;
+                };
+                match places.claim(uid, 1) {
+                    // If closing the connection blocks, it holds this user's place only.
+                    Ok(place) => drop(std::thread::Builder::new().spawn(move || {
+                        let _ = answer(Port(client.into_inner()), tell);
+                        drop(place);
+                    })),
+                    // One report of a flood is enough.
+                    Err(exceeded) => drop(refusals.try_send((uid, exceeded))),
                 }
             }
         })?;
@@ -37,10 +62,10 @@ pub(super) fn serve(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn answer(client: &Port, tell: fn() -> Value) -> io::Result<()> {
+fn answer(client: Port, tell: fn() -> Value) -> io::Result<()> {
     client.set_timeout(Some(IDLE_MAX))?;
     // What is asked does not matter, so neither a body nor a right is taken in.
-    while rustix::io::read(client, &mut [0])? > 0 {
+    while rustix::io::read(&client, &mut [0])? > 0 {
         client.send(format!("{}\n", tell()).as_bytes(), &[])?;
     }
     Ok(())
@@ -71,6 +96,8 @@ fn device() -> Value {
     json!({ "processors": processors, "disks": names("/sys/block"), "interfaces": names("/sys/class/net") })
 }
 
-const CLIENTS_MAX: usize = 32;
+/// Each has a thread.
+const CLIENTS_MAX: u64 = 256;
+const CLIENTS_PER_USER_MAX: u64 = 32;
 const IDLE_MAX: Duration = Duration::from_secs(60);
-const WHEN_FULL: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);

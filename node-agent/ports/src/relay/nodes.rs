@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use machine::shares::Claim;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
@@ -127,8 +128,28 @@ impl Relay {
         }
     }
 
-    /// Opens a stream to the relay of a node, which may be this one.
-    pub(super) async fn open(self: &Rc<Relay>, node: NodeId, opening: Opening) -> io::Result<Stream> {
+    /// Opens a stream to the relay of a node, which may be this one, and charges it to a user.
+    pub(super) async fn open(
+        self: &Rc<Relay>,
+        node: NodeId,
+        uid: u32,
+        opening: Opening,
+    ) -> io::Result<Stream> {
+        let link = self.await_link(node).await?;
+        link.open_claimed(link.try_claim(uid)?, opening).await
+    }
+
+    /// Waits for a stream in a user's share of a link, and reports it if none is free.
+    pub(super) async fn await_stream(&self, link: &Link, uid: u32) -> Claim {
+        match link.try_claim(uid) {
+            Ok(claim) => return claim,
+            Err(full) => self.note(format!("connections to ports wait: {full}")),
+        }
+        link.claim(uid).await
+    }
+
+    /// Returns the link to a node once there is one.
+    pub(super) async fn await_link(self: &Rc<Relay>, node: NodeId) -> io::Result<Rc<Link>> {
         // It may be starting, or not have heard of our key yet.
         let link = async {
             loop {
@@ -140,7 +161,7 @@ impl Relay {
         };
         let silent =
             |_| io::Error::other("the relay of its home does not answer; homing doctor tries the way there");
-        timeout(DIAL_MAX, link).await.map_err(silent)?.open(opening).await
+        timeout(DIAL_MAX, link).await.map_err(silent)
     }
 
     async fn link(self: &Rc<Relay>, id: NodeId) -> Option<Rc<Link>> {

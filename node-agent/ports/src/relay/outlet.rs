@@ -24,8 +24,8 @@ pub(super) struct Outlet {
     queue: mpsc::UnboundedSender<Item>,
 }
 
-/// A right that is sent, and what is to be done with its line.
-pub(super) type Departure = (Right, Box<dyn FnOnce(Line)>);
+/// A right that is sent, the user to whom its stream is charged, and what is to be done with its line.
+pub(super) type Departure = (Right, u32, Box<dyn FnOnce(Line)>);
 
 #[derive(Default)]
 struct Shared {
@@ -118,8 +118,8 @@ async fn write(
         match item {
             Item::Message(bytes, departures) => {
                 let mut rights = Vec::new();
-                for (right, start) in departures {
-                    let (number, branch) = stream.branch().await?;
+                for (right, uid, start) in departures {
+                    let (number, branch) = stream.branch(uid).await?;
                     start(Line::new(branch));
                     rights.push((number, right));
                 }

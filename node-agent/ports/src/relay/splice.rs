@@ -137,7 +137,7 @@ fn in_transit((right, one): (Right, Line), parent: &Ticket) -> io::Result<Depart
             tokio::join!(way(one, onward), way(other, back));
         });
     };
-    Ok((Right { hops: next_hop(right.hops)?, ..right }, Box::new(start)))
+    Ok((Right { hops: next_hop(right.hops)?, ..right }, parent.uid(), Box::new(start)))
 }
 
 fn tell_of_detour(outlets: [&Outlet; 2]) {

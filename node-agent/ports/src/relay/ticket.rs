@@ -130,6 +130,11 @@ impl Relay {
 }
 
 impl Ticket {
+    /// Returns the client's user.
+    pub(super) fn uid(&self) -> u32 {
+        self.place.uid
+    }
+
     pub(super) fn for_right(&self) -> io::Result<Ticket> {
         let place = self.relay.tickets.places.try_take(self.place.uid, self.place.pool)?;
         self.relay.ticket(Rc::clone(&self.port), place, &self.bearer, self.bearer.clone())

@@ -9,7 +9,6 @@ use cluster::queue::ResourceLimit;
 use migration::sys::pidfd;
 use nix::errno::Errno;
 use nix::sys::socket::{getsockopt, sockopt::PeerPidfd};
-use tokio::net::UnixStream;
 
 use jobs::limits;
 
@@ -23,7 +22,7 @@ pub(super) struct Connected {
 
 impl Connected {
     /// Of a connection that has just been accepted.
-    pub(super) fn of(stream: &UnixStream, pid: Option<i32>) -> Connected {
+    pub(super) fn of(stream: &impl AsFd, pid: Option<i32>) -> Connected {
         let pid = pid.and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid > 0);
         let process = pid.and_then(|pid| match getsockopt(stream, PeerPidfd) {
             Ok(process) => Some((pid, process)),
@@ -55,6 +54,8 @@ impl Connected {
 mod tests {
     use std::io::Read;
     use std::process::{Command, Stdio};
+
+    use tokio::net::UnixStream;
 
     use super::*;
 

@@ -111,7 +111,7 @@ async fn clients(common: &Common, port: &str) -> Result<Vec<Party>, Failure> {
         .ok_or_else(|| failure(&what, &io::ErrorKind::NotFound.into()))?;
     let silent =
         || Failure::new(ExitCode::Failed, what, format!("{} does not answer", row.home)).next("homing nodes");
-    row.usage.map(|usage| usage.clients.into_iter().map(|client| client.party).collect()).ok_or_else(silent)
+    row.usage.map(|usage| usage.visible_clients().map(|client| client.party).collect()).ok_or_else(silent)
 }
 
 async fn rows(common: &Common) -> Result<Vec<Row>, Failure> {

@@ -1,0 +1,139 @@
+//! One user reaches a limit, or blocks a close, and other users do not notice.
+
+use cluster_tests::lab::{LabNode, Running, User, resume, suspend};
+use cluster_tests::support::{restart, wait_for};
+use serde_json::Value;
+
+use crate::ground::{PORTS, await_event, await_port, await_word, end, lab, output, said, start, start_as};
+
+pub(crate) fn lingering_sockets() {
+    let lab = lab(2);
+    let (home, other) = (lab.node(1), lab.node(2));
+    let _servers =
+        ["hold n1/worker/stream", "answer_late n1/worker/datagrams"].map(|role| play(1000, home, role));
+    output(home, "homing port serve echo --mode 666 --keep -- cat");
+    ["n1/worker/stream", "n1/worker/echo"].into_iter().for_each(|port| await_port(other, port));
+    await_file(other, "n1/worker/datagrams");
+
+    // So that the sender has closed its copies before they are received.
+    let pids = [other.agent_pid().unwrap(), other.relay_pid().unwrap()];
+    pids.into_iter().for_each(suspend);
+    let sender = play(1000, other, "linger n1/worker/stream n1/worker/datagrams");
+    await_word(&sender, "sent");
+    pids.into_iter().for_each(resume);
+
+    await_event(other, "a connection to port n1/worker/stream was reset");
+    await_event(other, "a datagram to port n1/worker/datagrams is lost");
+    let script =
+        "homing nodes >/dev/null && homing port ls >/dev/null && homing port call n1/worker/echo fine";
+    let (code, reply) = end(start_by(1001, other, script));
+    assert_eq!((code, reply.trim()), (0, "fine"));
+}
+
+pub(crate) fn memfds_and_datagrams() {
+    let lab = lab(2);
+    let (home, other) = (lab.node(1), lab.node(2));
+    let _servers =
+        ["measure n1/worker/memfd", "answer_late n1/worker/late"].map(|role| play(1000, home, role));
+    await_port(other, "n1/worker/memfd");
+    await_file(other, "n1/worker/late");
+    assert_eq!(
+        end(play(1000, other, "send_sparse n1/worker/memfd")),
+        (0, "8388608 True 5000000 b'x'".into())
+    );
+    assert_eq!(end(play(1000, other, "ask_late n1/worker/late")), (0, "1024".into()));
+}
+
+pub(crate) fn connections() {
+    let lab = lab(2);
+    let (home, other) = (lab.node(1), lab.node(2));
+    let _server = play(1000, home, "hold n1/worker/hold");
+    output(home, "homing port serve echo --mode 666 --keep -- sh -c 'echo $HOMING_CLIENT'");
+    ["n1/worker/hold", "n1/worker/echo"].into_iter().for_each(|port| await_port(other, port));
+    let greedy = |uid, node, role| {
+        let client = play(uid, node, role);
+        await_word(&client, " connections");
+        (said(&client).split(' ').next().unwrap().parse::<u32>().unwrap(), client)
+    };
+
+    let (count, _asker) = greedy(1000, home, "ask_all n1/node/time");
+    assert_eq!(count, 32);
+    await_event(home, "worker has 32 of them open");
+    assert!(end(start_by(1001, home, "homing port call /node/n1/time")).1.contains("unix_ms"));
+
+    let _first = greedy(1001, other, "connect_all n1/worker/hold 2000");
+    await_event(other, " has 2000 connections and rights to other nodes");
+    let _second = greedy(1002, other, "connect_all n1/worker/hold 1000");
+    await_event(other, "1002 has 1000 connections and rights to n1");
+    let (code, client) = end(start_by(1003, other, "homing port call n1/worker/echo ''"));
+    assert!(code == 0 && client.starts_with("n2/"), "{client}");
+}
+
+pub(crate) fn privacy() {
+    let lab = lab(2);
+    let (home, other) = (lab.node(1), lab.node(2));
+    let _server = play(1000, home, "hold n1/worker/hold");
+    await_port(other, "n1/worker/hold");
+    let connect = "import socket, time; c = socket.socket(socket.AF_UNIX); c.connect('$P/n1/worker/hold'); print(c.recv(1)); time.sleep(999)";
+    let clients = [1001, 1002].map(|uid| start_by(uid, other, &format!("python3 -c \"{connect}\"")));
+    clients.iter().for_each(|client| await_word(client, "!"));
+    for (uid, sees_server, clients) in [(0, true, 2), (1000, true, 2), (1001, true, 1), (1003, false, 0)] {
+        let json = |verb| -> Value {
+            serde_json::from_str(&end(start_by(uid, other, &format!("homing {verb} --json"))).1).unwrap()
+        };
+        let port = &json("port ls")["ports"][0];
+        assert_eq!(
+            (port["server"].is_object(), &port["connections"]),
+            (sees_server, &Value::from(2)),
+            "{uid}"
+        );
+        assert_eq!(json("port who n1/worker/hold")["clients"].as_array().unwrap().len(), clients, "{uid}");
+        if uid > 1000 {
+            assert_eq!(json("flows")["flows"].as_array().unwrap().len(), clients, "{uid}");
+        }
+    }
+}
+
+pub(crate) fn udp_ports() {
+    let lab = lab(2);
+    restart(&lab, 1..=1, &["--ports", "7750-7755"], &[]);
+    let mut programs = Vec::new();
+    let mut send = |uid, from, to| {
+        let program = start_by(uid, lab.node(from), "sh -c 'echo ready; read line'");
+        await_word(&program, "ready");
+        let outcome = end(start_by(uid, lab.node(from), &format!("homing move {} {to}", program.pid())));
+        programs.push(program);
+        outcome
+    };
+    for _ in 0..2 {
+        assert_eq!(send(1000, 1, "n2").0, 0);
+    }
+    for (code, refusal) in [send(1000, 1, "n2"), send(1000, 2, "n1")] {
+        assert!(code != 0 && refusal.contains("worker has 2 families"), "{refusal}");
+    }
+    assert_eq!(send(1001, 1, "n2").0, 0);
+    for program in [&programs[0], &programs[4]] {
+        lab.node(1).homing(&["move", &program.pid().to_string(), "home"]).unwrap();
+    }
+    let again = format!("homing move {} n2", programs[2].pid());
+    wait_for("the ports of the families that are back", || end(start(lab.node(1), &again)).0 == 0);
+}
+
+/// Runs a function of `shares.py`.
+fn play(uid: u32, node: &LabNode, role: &str) -> Running {
+    start_by(uid, node, &format!("python3 -S /tmp/shares.py {role}"))
+}
+
+/// Runs a command as any user. Nothing is written to its standard input, and that stays open.
+fn start_by(uid: u32, node: &LabNode, command: &str) -> Running {
+    let command = command.replace('\'', r"'\''");
+    let exec = if command.contains("&&") { "" } else { "exec" };
+    let script =
+        format!("exec setpriv --reuid {uid} --regid {uid} --clear-groups bash -c '{exec} {command}'");
+    start_as(User::Root, node, &script)
+}
+
+fn await_file(node: &LabNode, port: &str) {
+    let probe = std::os::unix::net::UnixDatagram::unbound().unwrap();
+    wait_for(port, || probe.connect(format!("/proc/{}/root{PORTS}/{port}", node.init_pid())).is_ok());
+}

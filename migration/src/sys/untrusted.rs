@@ -1,0 +1,171 @@
+//! Closes descriptors that a user controls without making the caller wait.
+//!
+//! The last close of a file runs in the thread that causes it, and the file's owner can choose how long it takes: by `SO_LINGER`,
+//! or as the server of a FUSE file system. That also holds for a Unix socket, since such files can be queued in it. So these
+//! descriptors are closed on other threads. The kernel ignores `SO_LINGER` in a thread that exits, so the last reference is
+//! given to one that does, and lingering sockets do not pile up threads.
+
+use std::ops::Deref;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
+use std::sync::{Mutex, PoisonError, mpsc};
+use std::time::Duration;
+use std::{mem, thread};
+
+use rustix::net::sockopt::socket_type;
+
+use super::{Errno, check, pidfd};
+
+/// A descriptor that is closed in the background when this is dropped.
+#[derive(Debug)]
+pub struct Untrusted {
+    /// `None` only while this is consumed.
+    descriptor: Option<OwnedFd>,
+    closes_in_place: bool,
+}
+
+impl Untrusted {
+    /// Wraps a descriptor that a user has sent, or a socket to which a user can send descriptors.
+    #[must_use]
+    pub fn new(descriptor: OwnedFd) -> Untrusted {
+        Untrusted { descriptor: Some(descriptor), closes_in_place: false }
+    }
+
+    /// Wraps a descriptor that is closed like any other, for code that handles both kinds.
+    #[must_use]
+    pub fn harmless(descriptor: OwnedFd) -> Untrusted {
+        Untrusted { descriptor: Some(descriptor), closes_in_place: true }
+    }
+
+    /// Returns the descriptor; closing it is the caller's concern from now on.
+    #[must_use]
+    pub fn into_inner(mut self) -> OwnedFd {
+        self.descriptor.take().unwrap_or_else(|| unreachable!("the descriptor is taken only once"))
+    }
+}
+
+impl Deref for Untrusted {
+    type Target = OwnedFd;
+
+    fn deref(&self) -> &OwnedFd {
+        self.descriptor.as_ref().unwrap_or_else(|| unreachable!("the descriptor is taken last"))
+    }
+}
+
+impl AsFd for Untrusted {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        OwnedFd::as_fd(self)
+    }
+}
+
+impl AsRawFd for Untrusted {
+    fn as_raw_fd(&self) -> RawFd {
+        OwnedFd::as_raw_fd(self)
+    }
+}
+
+impl Drop for Untrusted {
+    fn drop(&mut self) {
+        match self.descriptor.take().filter(|_| !self.closes_in_place) {
+            Some(socket) if socket_type(&socket).is_ok() => close_socket(socket),
+            // Every close of a file may block, not only the last, so it shares its thread with no other.
+            Some(file) => drop(in_background(move || drop(file))),
+            None => {}
+        }
+    }
+}
+
+/// Sockets are closed in batches, so that the threads keep up with any rate of connections.
+fn close_socket(socket: OwnedFd) {
+    static PENDING: Mutex<Vec<OwnedFd>> = Mutex::new(Vec::new());
+    let pending = || PENDING.lock().unwrap_or_else(PoisonError::into_inner);
+    let take = move || mem::take(&mut *pending());
+    let is_first = {
+        let mut pending = pending();
+        pending.push(socket);
+        pending.len() == 1
+    };
+    if is_first && in_background(move || close_by_exit(take())).is_err() {
+        drop(take());
+    }
+}
+
+/// Closes the sockets while another thread holds copies of them, and then lets that thread exit.
+fn close_by_exit(sockets: Vec<OwnedFd>) {
+    let numbers: Vec<RawFd> = sockets.iter().map(AsRawFd::as_raw_fd).collect();
+    let ((copying, copied), (closing, closed)) = (mpsc::channel::<()>(), mpsc::channel::<()>());
+    // If any of this fails, the sockets are closed by this thread, which may then linger.
+    let _ = in_background(move || {
+        let _ = hold_until_exit(&numbers);
+        drop(copying);
+        let _ = closed.recv();
+    });
+    let _ = copied.recv_timeout(COPYING_MAX);
+    drop(sockets);
+    drop(closing);
+}
+
+/// Gives the calling thread a descriptor table of its own, with copies of these descriptors and no others.
+fn hold_until_exit(numbers: &[RawFd]) -> Result<(), Errno> {
+    // SAFETY: no memory is passed. The table of the other threads is unchanged; this thread owns none of its descriptors and
+    // uses none until it exits.
+    check(unsafe { libc::syscall(libc::SYS_close_range, 0, u32::MAX, libc::CLOSE_RANGE_UNSHARE) })?;
+    let process = pidfd::open(std::process::id())?;
+    numbers.iter().try_for_each(|number| {
+        let _closed_at_exit = pidfd::get_fd(process.as_fd(), *number)?.into_raw_fd();
+        Ok(())
+    })
+}
+
+fn in_background(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+    thread::Builder::new().name("close".into()).stack_size(STACK_BYTES).spawn(work).map(drop)
+}
+
+/// Unsharing the table closes copies of other descriptors, which may block.
+const COPYING_MAX: Duration = Duration::from_secs(1);
+
+const STACK_BYTES: usize = 128 << 10;
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+    use crate::sys::fds;
+
+    /// Returns a Unix socket in whose queue is the last reference to a socket that lingers, its peer, and what that socket waits for.
+    fn with_lingering_socket() -> (OwnedFd, UnixStream, TcpListener) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut lingering = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        lingering.set_nonblocking(true).unwrap();
+        while lingering.write(&[0; 1 << 16]).is_ok() {}
+        rustix::net::sockopt::set_socket_linger(&lingering, Some(Duration::from_secs(3600))).unwrap();
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        fds::send(theirs.as_fd(), b"x", Some(lingering.as_fd())).unwrap();
+        theirs.set_read_timeout(Some(PATIENCE)).unwrap();
+        (ours.into(), theirs, listener)
+    }
+
+    #[test]
+    fn a_socket_that_lingers_blocks_no_thread() {
+        let (ours, mut theirs, _listener) = with_lingering_socket();
+        let (done, is_done) = mpsc::channel();
+        thread::spawn(move || {
+            close_by_exit(vec![ours]);
+            done.send(()).unwrap();
+        });
+        is_done.recv_timeout(PATIENCE).unwrap();
+        assert_eq!(theirs.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+    }
+
+    #[test]
+    fn sockets_and_files_are_closed() {
+        let (reader, writer) = std::io::pipe().unwrap();
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        drop([writer.into(), ours.into()].map(Untrusted::new));
+        assert_eq!(reader.chain(theirs).read(&mut [0]).unwrap(), 0);
+    }
+
+    const PATIENCE: Duration = Duration::from_secs(30);
+}

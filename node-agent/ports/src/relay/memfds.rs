@@ -1,0 +1,208 @@
+//! Copies of sealed memfds that come from other nodes.
+//!
+//! A copy takes this node's memory until the last program has closed and unmapped it, so it counts towards its user's share for
+//! as long. inotify reports when that has happened.
+
+use std::cell::{OnceCell, RefCell};
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
+
+use homing_port::{BODY_BYTES_MAX, SEALS};
+use machine::proc::{self, mib, user_name};
+use machine::shares::{Claim, Exceeded, Shares};
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::fs::{MemfdFlags, fcntl_add_seals, memfd_create};
+use tokio::time::sleep;
+
+use crate::unix;
+
+/// The account of all copies that exist.
+pub(super) struct Memfds {
+    bytes: Shares,
+    count: Shares,
+    /// How long a copy waits for the user's earlier ones to be closed.
+    patience: Duration,
+    watcher: OnceCell<OwnedFd>,
+    /// By watch descriptor.
+    delivered: RefCell<HashMap<i32, [Claim; 2]>>,
+}
+
+/// A copy that is being written.
+pub(super) struct Draft<'a> {
+    memfds: &'a Memfds,
+    uid: u32,
+    file: File,
+    length: u64,
+    bytes: Claim,
+    place: Claim,
+}
+
+impl Default for Memfds {
+    fn default() -> Memfds {
+        let per_user = (proc::memory_bytes() / 4).max(BODY_BYTES_MAX);
+        Memfds::new(Shares::new(2 * per_user, per_user), PATIENCE)
+    }
+}
+
+impl Memfds {
+    fn new(bytes: Shares, patience: Duration) -> Memfds {
+        let count = Shares::new(COUNT_MAX, COUNT_PER_USER_MAX);
+        Memfds { bytes, count, patience, watcher: OnceCell::new(), delivered: RefCell::default() }
+    }
+
+    pub(super) async fn create(&self, uid: u32) -> io::Result<Draft<'_>> {
+        let place =
+            self.when_free(|| self.count.claim(uid, 1)).await.map_err(|Exceeded { held, .. }| {
+                io::Error::other(format!(
+                    "{} has {held} memfds from other nodes here; {ADVICE}",
+                    user_name(uid)
+                ))
+            })?;
+        let file = memfd_create("homing-port", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?.into();
+        let bytes = self.bytes.claim(uid, 0).map_err(io::Error::other)?;
+        Ok(Draft { memfds: self, uid, file, length: 0, bytes, place })
+    }
+
+    /// Releases the claims of copies that are gone.
+    pub(super) fn collect(&self) {
+        let Some(watcher) = self.watcher.get() else { return };
+        let mut buffer = [MaybeUninit::uninit(); 1024];
+        let (mut events, mut delivered) =
+            (inotify::Reader::new(watcher, &mut buffer), self.delivered.borrow_mut());
+        while let Ok(event) = events.next() {
+            delivered.remove(&event.wd());
+        }
+    }
+
+    /// Waiting slows down a sender whose receiver is merely behind.
+    async fn when_free<T>(&self, mut claim: impl FnMut() -> Result<T, Exceeded>) -> Result<T, Exceeded> {
+        let began = Instant::now();
+        loop {
+            self.collect();
+            match claim() {
+                Err(_) if began.elapsed() < self.patience => sleep(RETRY).await,
+                result => return result,
+            }
+        }
+    }
+
+    fn watch(&self, memory: &OwnedFd) -> io::Result<i32> {
+        let watcher = match self.watcher.get() {
+            Some(watcher) => watcher,
+            None => {
+                let watcher = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+                self.watcher.get_or_init(|| watcher)
+            }
+        };
+        Ok(inotify::add_watch(watcher, unix::path_of(memory), WatchFlags::DELETE_SELF)?)
+    }
+}
+
+impl Draft<'_> {
+    /// Appends bytes. Pages of zeros become holes, which take no memory.
+    pub(super) async fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let (mut offset, end) = (self.length, self.length + bytes.len() as u64);
+        if end > BODY_BYTES_MAX {
+            return Err(io::Error::other("a memfd is larger than 1 GiB"));
+        }
+        let pages: Vec<&[u8]> = bytes.chunks(ZEROS.len()).collect();
+        let is_hole = |page: &[u8]| *page == ZEROS[..page.len()];
+        let mut rest = bytes;
+        for run in pages.chunk_by(|one, next| is_hole(one) == is_hole(next)) {
+            let (content, after) = rest.split_at(run.iter().map(|page| page.len()).sum());
+            if !is_hole(run[0]) {
+                self.charge(content.len().next_multiple_of(ZEROS.len()) as u64).await?;
+                self.file.write_all_at(content, offset)?;
+            }
+            (rest, offset) = (after, offset + content.len() as u64);
+        }
+        self.length = end;
+        Ok(())
+    }
+
+    /// Seals the copy and sets its file offset.
+    pub(super) fn finish(mut self, position: u64) -> io::Result<OwnedFd> {
+        self.file.set_len(self.length)?;
+        fcntl_add_seals(&self.file, SEALS)?;
+        self.file.seek(SeekFrom::Start(position))?;
+        let memory = OwnedFd::from(self.file);
+        let watch = self.memfds.watch(&memory).map_err(|error| {
+            io::Error::other(format!(
+                "cannot watch the copy of a memfd: {error}; raise the limits in sysctl fs.inotify"
+            ))
+        })?;
+        self.memfds.delivered.borrow_mut().insert(watch, [self.bytes, self.place]);
+        Ok(memory)
+    }
+
+    async fn charge(&mut self, amount: u64) -> io::Result<()> {
+        self.memfds.when_free(|| self.bytes.grow(amount)).await.map_err(|Exceeded { allowed, .. }| {
+            let (user, allowed) = (user_name(self.uid), mib(allowed));
+            io::Error::other(format!(
+                "the memfds of {user} from other nodes would take more than {allowed} here; {ADVICE}"
+            ))
+        })
+    }
+}
+
+const ADVICE: &str = "close those that were received";
+
+static ZEROS: [u8; 4096] = [0; 4096];
+
+/// Each copy causes two events, and an inotify queue holds 16384 by default.
+const COUNT_MAX: u64 = 8000;
+const COUNT_PER_USER_MAX: u64 = 2000;
+
+const PATIENCE: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_millis(10);
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+
+    const PAGE: usize = 4096;
+
+    async fn copy(memfds: &Memfds, uid: u32, pieces: &[&[u8]]) -> io::Result<File> {
+        let mut draft = memfds.create(uid).await?;
+        for piece in pieces {
+            draft.append(piece).await?;
+        }
+        draft.finish(0).map(File::from)
+    }
+
+    fn of_two_pages_per_user() -> Memfds {
+        Memfds::new(Shares::new(1 << 20, 2 * PAGE as u64), Duration::ZERO)
+    }
+
+    #[tokio::test]
+    async fn holes_are_kept_and_cost_nothing() {
+        let (memfds, mut content) = (of_two_pages_per_user(), vec![0; 9 * PAGE + 5]);
+        (content[PAGE + 1], content[6 * PAGE - 1]) = (1, 2);
+        let mut read = Vec::new();
+        let (first, second) = content.split_at(4 * PAGE);
+        copy(&memfds, 7, &[first, second]).await.unwrap().read_to_end(&mut read).unwrap();
+        assert!(read == content);
+    }
+
+    #[tokio::test]
+    async fn a_copy_counts_until_its_last_descriptor_is_closed() {
+        let memfds = of_two_pages_per_user();
+        let first = OwnedFd::from(copy(&memfds, 7, &[&[1; 2 * PAGE]]).await.unwrap());
+        let held = File::open(unix::path_of(&first)).unwrap();
+        drop(first);
+        let error = copy(&memfds, 7, &[&[1]]).await.unwrap_err();
+        assert!(error.to_string().contains("would take more than"), "{error}");
+        copy(&memfds, 8, &[&[1]]).await.unwrap();
+        drop(held);
+        copy(&memfds, 7, &[&[1]]).await.unwrap();
+        memfds.collect();
+        assert!(memfds.bytes.is_unused() && memfds.count.is_unused());
+    }
+}
