@@ -49,7 +49,7 @@ pub(super) struct Nursery {
     pub(super) announced: Option<IpAddr>,
     /// Their UDP ports.
     pub(super) ports: Ports,
-    /// Who uses how many of those.
+    /// Each user's share of those ports.
     pub(super) port_shares: UdpPorts,
     /// This node.
     pub(super) node_name: String,

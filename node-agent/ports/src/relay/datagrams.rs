@@ -191,7 +191,7 @@ async fn locate(mirror: &Mirror, sender: &Sender) -> io::Result<(SocketAddrUnix,
     Ok((SocketAddrUnix::new(unix::path_of(&file))?, Some(file)))
 }
 
-/// Of one user at one port.
+/// The number of sessions that one user may have at one port.
 const SESSIONS_MAX: usize = 1024;
 
 /// From so many sessions of a user on, those whose sockets were closed are ended.

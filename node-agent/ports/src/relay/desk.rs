@@ -32,7 +32,7 @@ pub(super) async fn serve(relay: &Rc<Relay>, listener: UnixListener) {
         let Ok(place) = places.claim(caller.uid(), 1) else { continue };
         let relay = Rc::clone(relay);
         spawn_local(async move {
-            // Whoever has gone needs no answer.
+            // A client that has gone needs no answer.
             let _ = answer(&relay, caller, &stream).await;
             drop(place);
         });
@@ -116,7 +116,7 @@ async fn usage(relay: &Rc<Relay>, uid: u32, node: NodeId) -> HashMap<Name, Usage
 
 const QUESTIONS_PER_USER_MAX: u64 = 64;
 
-/// Of all users but root, since the agent must always get in.
+/// The limit for all users together. Root is counted separately, since the agent must always get in.
 const QUESTIONS_MAX: u64 = 1024;
 
 const USAGE_MAX: Duration = Duration::from_secs(3);
