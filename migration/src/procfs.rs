@@ -157,6 +157,19 @@ pub fn status_value(task: &str, key: &str) -> io::Result<String> {
     parse_status(&text, key).map(str::to_owned).ok_or_else(bad)
 }
 
+/// The largest resident set size of a process so far in KiB; 0 once its memory is gone.
+#[must_use]
+pub fn peak_kib(pid: u32) -> u64 {
+    let value = status_value(&pid.to_string(), "VmHWM").unwrap_or_default();
+    value.trim_end_matches(" kB").parse().unwrap_or(0)
+}
+
+/// How often a thread has gone to sleep or stopped.
+#[must_use]
+pub fn sleeps(pid: u32, tid: u32) -> Option<u64> {
+    status_value(&format!("{pid}/task/{tid}"), "voluntary_ctxt_switches").ok()?.parse().ok()
+}
+
 /// The value of a line `KEY: VALUE`, as `status` and `fdinfo` have them.
 #[must_use]
 pub fn parse_status<'a>(text: &'a str, key: &str) -> Option<&'a str> {

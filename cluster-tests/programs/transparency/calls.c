@@ -4,6 +4,7 @@
 #include <linux/ethtool.h>
 #include <linux/filter.h>
 #include <linux/if_tun.h>
+#include <linux/mempolicy.h>
 #include <linux/sockios.h>
 #include <mqueue.h>
 #include <net/if.h>
@@ -12,6 +13,7 @@
 #include <semaphore.h>
 #include <sys/ioctl.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/uio.h>
 
 static char buffer[MIB] __attribute__((aligned(PAGE)));
@@ -47,21 +49,55 @@ CASE(queue_notifies_a_thread)
 
 CASE(list_of_interfaces)
 {
-    struct ifconf list = {.ifc_len = PAGE, .ifc_buf = buffer};
+    static const int lengths[] = {PAGE, 40, 39, 0, -1};
+    struct ifreq request = {.ifr_name = "lo"};
+    int any = socket(AF_INET, SOCK_DGRAM, 0);
 
     station();
-    NEED(ioctl(socket(AF_INET, SOCK_DGRAM, 0), SIOCGIFCONF, &list) == 0);
-    printf("%d bytes, first %s\n", list.ifc_len, list.ifc_req->ifr_name);
+    for (int i = 0; i < 5; i++) {
+        struct ifconf list = {.ifc_len = lengths[i], .ifc_buf = memset(buffer, '#', PAGE)};
+        SHOW(outcome(ioctl(any, SIOCGIFCONF, &list)));
+        printf("%d bytes, first %.16s, behind them %c\n", list.ifc_len, list.ifc_req->ifr_name, buffer[list.ifc_len]);
+    }
+    for (int is_null = 0; is_null < 2; is_null++) {
+        struct ifconf list = {.ifc_len = PAGE, .ifc_buf = is_null ? NULL : (char *)8};
+        SHOW(outcome(ioctl(any, SIOCGIFCONF, &list)));
+        SHOW(list.ifc_len);
+    }
+    SHOW(outcome(ioctl(any, SIOCGIFCONF, 8)));
+    SHOW(outcome(ioctl(any, SIOCGIFMAP, &request)));
+}
+
+static void ask_ethtool(const char *name, int command, int mask_words)
+{
+    struct ifreq request = {.ifr_data = memset(buffer, 0, PAGE)};
+    unsigned sum = 0;
+
+    strcpy(request.ifr_name, name);
+    *(struct ethtool_link_settings *)buffer = (struct ethtool_link_settings){.cmd = command, .link_mode_masks_nwords = mask_words};
+    SHOW(outcome(ioctl(socket(AF_INET, SOCK_DGRAM, 0), SIOCETHTOOL, &request)));
+    for (int i = 0; i < PAGE; i++)
+        sum = sum * 31 + buffer[i];
+    SHOW(sum);
+    NEED(request.ifr_data == buffer);
 }
 
 CASE(ethtool)
 {
-    struct ethtool_value link = {.cmd = ETHTOOL_GLINK};
-    struct ifreq request = {.ifr_name = "lo", .ifr_data = (void *)&link};
-
     station();
-    SHOW(ioctl(socket(AF_INET, SOCK_DGRAM, 0), SIOCETHTOOL, &request));
-    SHOW(link.data);
+    for (struct if_nameindex *one = if_nameindex(); one->if_name; one++) {
+        ask_ethtool(one->if_name, ETHTOOL_GLINK, 0);
+        ask_ethtool(one->if_name, ETHTOOL_GSET, 0);
+        ask_ethtool(one->if_name, ETHTOOL_GDRVINFO, 0);
+        ask_ethtool(one->if_name, ETHTOOL_GLINKSETTINGS, 0);
+        ask_ethtool(one->if_name, ETHTOOL_GLINKSETTINGS, -((struct ethtool_link_settings *)buffer)->link_mode_masks_nwords);
+    }
+}
+
+CASE(other_ethtool_request)
+{
+    station();
+    ask_ethtool("lo", ETHTOOL_GFEATURES, 0);
 }
 
 /* The number of TUNSETIFF tells of an int, and the kernel takes a whole request. */
@@ -216,4 +252,101 @@ CASE(buffer_that_ends_early)
     station();
     SHOW(syscall(SYS_uname, pages + PAGE - 20));
     SHOW(pages[PAGE - 20]);
+}
+
+static void use_as_argument(char *page)
+{
+    struct timespec moment = {0, 1000};
+    struct stat *status = (void *)page;
+    int file = open("/tmp", O_TMPFILE | O_RDWR, 0600), ends[2];
+
+    NEED(pipe(ends) == 0 && write(ends[1], "12345", 5) == 5);
+    SHOW(outcome(write(file, page, 100)));
+    SHOW(lseek(file, 0, SEEK_END));
+    SHOW(outcome(writev(file, &(struct iovec){page, 100}, 1)));
+    SHOW(outcome(access(page, F_OK)));
+    SHOW(outcome(syscall(SYS_rt_sigtimedwait, page, NULL, &moment, 8)));
+    SHOW(outcome(syscall(SYS_fstat, file, status)));
+    SHOW(outcome(syscall(SYS_clock_gettime, CLOCK_PROCESS_CPUTIME_ID, page)));
+    /* A read that faults must leave the data in the pipe. */
+    SHOW(outcome(read(ends[0], page, 2)));
+    SHOW(read(ends[0], buffer, 5));
+}
+
+/* Pages of a file, fetched or not, and anonymous memory where a file has been. */
+CASE(protected_arguments)
+{
+    static const int protections[] = {PROT_NONE, PROT_READ, PROT_WRITE};
+    int file = open("/usr/bin/bash", O_RDONLY);
+
+    station();
+    for (int kind = 0; kind < 3; kind++) {
+        for (int i = 0; i < 3; i++) {
+            char *page = mmap(NULL, PAGE, READ_WRITE, MAP_PRIVATE, file, 0);
+            if (kind == 2)
+                NEED(mmap(page, PAGE, READ_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0) == page);
+            if (kind > 0)
+                strcpy(page, "/tmp");
+            NEED(mprotect(page, PAGE, protections[i]) == 0);
+            use_as_argument(page);
+            if (protections[i] == PROT_NONE)
+                SHOW(outcome(syscall(SYS_rt_sigsuspend, page, 8)));
+            NEED(munmap(page, PAGE) == 0);
+            SHOW(outcome(access(page, F_OK)));
+        }
+    }
+}
+
+struct pending_read {
+    int file;
+    char *page;
+    _Atomic pid_t reader;
+};
+
+static void *read_to_page(void *argument)
+{
+    struct pending_read *call = argument;
+
+    call->reader = gettid();
+    SHOW(outcome(read(call->file, call->page, 1)));
+    return NULL;
+}
+
+CASE(buffer_that_is_protected_during_a_call)
+{
+    char *page = mmap(NULL, PAGE, READ_WRITE, MAP_PRIVATE, open("/usr/bin/bash", O_RDONLY), 0);
+    struct pending_read call = {.page = page};
+    char path[64];
+    pthread_t reader;
+    int ends[2];
+
+    NEED(pipe(ends) == 0);
+    call.file = ends[0];
+    station();
+    NEED(pthread_create(&reader, NULL, read_to_page, &call) == 0);
+    while (!call.reader)
+        usleep(1000);
+    sprintf(path, "/proc/self/task/%d/wchan", call.reader);
+    while (!strstr(content(path), "pipe"))
+        usleep(1000);
+    NEED(mprotect(page, PAGE, PROT_READ) == 0 && write(ends[1], "x", 1) == 1 && pthread_join(reader, NULL) == 0);
+    SHOW(page[0]);
+}
+
+/* OpenBLAS asks for the local node for each of its buffers. */
+CASE(memory_policy_without_nodes)
+{
+    char *pages = memory(4 * PAGE, MAP_PRIVATE);
+
+    EVERYWHERE {
+        SHOW(outcome(syscall(SYS_mbind, pages, 2 * PAGE, MPOL_PREFERRED, NULL, 0, 0)));
+        SHOW(outcome(syscall(SYS_mbind, pages + 1, PAGE, MPOL_LOCAL, NULL, 0, 0)));
+        SHOW(pages[0]++);
+    }
+}
+
+CASE(memory_policy_with_nodes)
+{
+    station();
+    SHOW(outcome(syscall(SYS_mbind, memory(PAGE, MAP_PRIVATE), PAGE, MPOL_BIND, &(long){1}, 64, 0)));
 }

@@ -42,6 +42,12 @@ void need(int condition, const char *text);
 /* Waits while the test moves the program to its next place. */
 void station(void);
 
+/* The result of a call, or its negative errno. */
+static inline long outcome(long result)
+{
+    return result < 0 ? -errno : result;
+}
+
 /* Anonymous memory. */
 char *memory(size_t bytes, int flags);
 

@@ -97,6 +97,50 @@ CASE(advice_and_copies_at_fork)
     }
 }
 
+CASE(advice_given_and_withdrawn)
+{
+    static const int given[] = {MADV_DONTFORK, MADV_DONTDUMP, MADV_SEQUENTIAL, MADV_RANDOM, MADV_MERGEABLE, MADV_NOHUGEPAGE};
+    static const int withdrawn[] = {MADV_DOFORK, MADV_DODUMP, MADV_NORMAL, MADV_NORMAL, MADV_UNMERGEABLE, MADV_HUGEPAGE};
+    static const char *const flags[] = {" dc", " dd", " sr", " rr", " mg", " nh", " hg"};
+    char *all[2] = {memory(18 * PAGE, MAP_PRIVATE), mmap(NULL, 18 * PAGE, PROT_READ, MAP_PRIVATE, open("/usr/bin/bash", O_RDONLY), 0)};
+
+    /* Of each three pages the first keeps its advice, the second gets it away, and the third loses it there. */
+    for (int is_away = 0; is_away < 2; is_away++) {
+        for (int i = 0; i < 12; i++) {
+            char *pages = all[i / 6] + i % 6 * 3 * PAGE;
+            madvise(pages + is_away * PAGE, PAGE, given[i % 6]);
+            madvise(pages + 2 * PAGE, PAGE, (is_away ? withdrawn : given)[i % 6]);
+        }
+        station();
+    }
+    station();
+    const char *smaps = content("/proc/self/smaps");
+    for (int i = 0; i < 36; i++) {
+        unsigned long page = (unsigned long)all[i / 18] + i % 18 * PAGE, start, end;
+        const char *line = smaps;
+        char shown[200];
+        while (sscanf(line, "%lx-%lx ", &start, &end) != 2 || end <= page)
+            line = strchr(line, '\n') + 1;
+        NEED(sscanf(strstr(line, "VmFlags:"), "%199[^\n]", shown) == 1);
+        printf("page %d:", i);
+        for (int flag = 0; flag < 7; flag++)
+            printf("%s", strstr(shown, flags[flag]) ? flags[flag] : "");
+        puts("");
+    }
+}
+
+/* Linux 6.11 and later answer questions about one address on a list of mappings. */
+CASE(query_of_a_mapping)
+{
+    uint64_t query[13] = {sizeof query, 0, (uint64_t)query};
+    int list;
+
+    station();
+    list = open("/proc/self/maps", O_RDONLY);
+    SHOW(outcome(syscall(SYS_ioctl, list, 0xc0686611, query)));
+    SHOW(query[3] <= (uint64_t)query && (uint64_t)query < query[4]);
+}
+
 /* The kernel refuses to drop pages that are locked. */
 CASE(locked_memory)
 {

@@ -229,3 +229,14 @@ CASE(handler_that_a_failed_move_meets)
     for (int sent = 1; sent <= 3; sent++)
         NEED(kill(getpid(), SIGUSR1) == 0 && last_value == sent);
 }
+
+CASE(ignored_trap)
+{
+    signal(SIGTRAP, SIG_IGN);
+    EVERYWHERE {
+        getppid();
+        NEED(raise(SIGTRAP) == 0 && kill(getpid(), SIGTRAP) == 0);
+        puts("alive");
+    }
+    SHOW(signal(SIGTRAP, SIG_DFL) == SIG_IGN);
+}

@@ -91,7 +91,7 @@ print(number >= 0, ctypes.string_at(at), libc.shmctl(number, 0, None))
 "#,
     ),
     (
-        "setitimer",
+        "setitimer with ITIMER_VIRTUAL or ITIMER_PROF",
         r#"
 import signal
 fired = threading.Event()

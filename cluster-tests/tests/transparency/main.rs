@@ -23,6 +23,8 @@ fn main() -> ExitCode {
         .fold(Tests::new(), add)
         .on_namespaces("a_file_that_root_may_not_read", settings::private_file)
         .on_namespaces("memory_files_that_are_no_programs", settings::memfd_noexec)
+        .on_namespaces("protected_arguments_on_an_old_kernel", settings::protection_on_old_kernel)
+        .on_namespaces("a_crash_ends_the_program_if_its_return_fails", settings::crash_without_return)
         .on_namespaces("a_sleep_goes_on_through_returns_that_fail", settings::failed_returns)
         .on_namespaces("signals_come_after_a_hop_that_fails", settings::failed_hop)
         .on_namespaces("anonymous_memory_over_a_file_stays_zero", settings::tracked_anonymous_memory)

@@ -27,6 +27,21 @@ pub(crate) fn memfd_noexec() {
     compare(&lab, "memory_that_nobody_has_mapped", Course::Moves);
 }
 
+/// Without `PROCMAP_QUERY` the protection is read from the text of `/proc/PID/maps`.
+pub(crate) fn protection_on_old_kernel() {
+    let lab = lab();
+    restart(&lab, 2..=2, &[], &[("HOMING_FAIL", "kernel:old")]);
+    compare(&lab, "protected_arguments", Course::Moves);
+}
+
+/// The child still ends by its signal, without a core.
+pub(crate) fn crash_without_return() {
+    let lab = lab();
+    restart(&lab, 2..=2, &[], &[("HOMING_FAIL", "pages:damage 1")]);
+    let (code, output) = play(&lab, "core_of_a_fault", |pid, to| migrate(&lab, pid, to));
+    assert!(code == 0 && output.contains("status = 11\n"), "{code}: {output}");
+}
+
 /// A sleep that began anew with each of them would never end.
 pub(crate) fn failed_returns() {
     let lab = lab();

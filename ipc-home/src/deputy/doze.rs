@@ -14,7 +14,7 @@ impl Deputy {
         if self.recalled {
             return None;
         }
-        let mut next = self.free_some(now);
+        let mut next = self.free_some(now).into_iter().chain(self.expire_calls(now)).min();
         let parked: Vec<_> = self
             .threads
             .iter()

@@ -58,10 +58,11 @@ impl Deputy {
     pub(super) fn die_by(
         &mut self,
         tid: u32,
-        thread: &Thread,
+        thread: &mut Thread,
         task: Stopped,
         number: i32,
     ) -> Result<Shadow, TraceError> {
+        thread.is_dying = true;
         let memory = self.processes.get(&thread.pid).and_then(|home| home.memory.try_clone().ok());
         let memory = memory.ok_or(TraceError::Died(tid))?;
         let remote = Remote::trapping(&self.waiter, task, self.foothold.code())?;

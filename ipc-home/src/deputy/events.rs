@@ -141,9 +141,10 @@ impl Deputy {
         &mut self,
         thread: &mut Thread,
         task: Stopped,
-        call: Call,
+        mut call: Call,
         (event, signal): (Event, i32),
     ) -> Shadow {
+        call.keep_deadline(thread.pid);
         match event {
             Event::Signal(number) => self.hide_from(&task, number, &call, thread.pid),
             Event::Clone | Event::Fork | Event::Vfork => self.born(thread, &task, call.first),

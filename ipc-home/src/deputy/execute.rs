@@ -21,6 +21,7 @@ use super::state::{Effect, Shadow, Thread};
 use super::work::{Call, Work};
 use crate::protocol::{FileClass, Issue, ToBody};
 use crate::syscall::at_home::is_lasting;
+use crate::syscall::commands::ioctl_name;
 use crate::syscall::marshal::{Request, place};
 
 impl Deputy {
@@ -37,6 +38,7 @@ impl Deputy {
         {
             // The body made the call before it heard of a signal that is on its way to it: the handler comes first.
             let result = interrupted_before(nr, issue, || file_class(thread.pid, first));
+            thread.deadline = None;
             tracing::debug!(tid, seq, nr, "a call has crossed a signal");
             self.answer(thread, tid, seq, result, FileClass::Other, Bytes::new());
             return Ok(thread.park(task));
@@ -56,6 +58,11 @@ impl Deputy {
             {
                 self.come_home(thread, tid, seq);
                 Ok(thread.park(task))
+            }
+            Work::Call { seq, request, .. }
+                if ioctl_name(request.nr, &request.args) == Some("PROCMAP_QUERY") =>
+            {
+                self.query_mappings(thread, task, seq, request.args[0])
             }
             Work::Call { seq, request, image, issue } => self.call(thread, task, seq, request, &image, issue),
             Work::Exec { seq, request, image } => self.call(thread, task, seq, request, &image, Issue::First),
@@ -147,7 +154,9 @@ impl Deputy {
         let args = placed.args;
         let goes_on = issue == Issue::Resumed && thread.keeps_block && anchor.is_some() == wants_anchor;
         let executed = if goes_on { libc::SYS_restart_syscall } else { i64::from(nr) };
-        let call = Call { placed: Some(placed), anchor, issue, ..Call::plain(seq, nr, args[0]) };
+        let deadline =
+            thread.deadline.filter(|deadline| issue != Issue::First && deadline.nr == u64::from(nr));
+        let call = Call { placed: Some(placed), anchor, issue, deadline, ..Call::plain(seq, nr, args[0]) };
         self.run(thread, task, executed, args, call)
     }
 
@@ -162,6 +171,7 @@ impl Deputy {
         self.calls += 1;
         self.lasting_calls += u64::from(is_lasting(nr));
         thread.keeps_block = false;
+        thread.deadline = None;
         self.launch_from(&thread.base(&task)?, &task, nr, args)?;
         Ok(Shadow::Calling(task.resume(Resume::Cont, 0)?, call))
     }

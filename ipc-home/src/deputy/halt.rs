@@ -68,7 +68,8 @@ impl Deputy {
         thread.state = match (task, call) {
             (None, _) => Shadow::Lost,
             (Some(task), None) => thread.park(task),
-            (Some(task), Some(call)) => {
+            (Some(task), Some(mut call)) => {
+                call.keep_deadline(thread.pid);
                 task.resume(Resume::Cont, 0).map_or(Shadow::Lost, |task| Shadow::Calling(task, call))
             }
         };

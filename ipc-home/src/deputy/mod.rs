@@ -17,6 +17,7 @@
 mod anchor;
 mod births;
 mod confined;
+mod deadlines;
 mod descriptors;
 mod doze;
 mod end;
@@ -140,9 +141,11 @@ impl Deputy {
             },
         );
         for (slot, ShadowThread { tid, task }) in shadows.into_iter().enumerate() {
-            let mask = image.threads.iter().find(|thread| thread.tid == tid).map_or(0, |thread| thread.mask);
+            let seen = image.threads.iter().find(|thread| thread.tid == tid);
+            let mask = seen.map_or(0, |seen| seen.mask);
             let mut thread = Thread::new(pid, slot_number(slot), mask, Shadow::Parked(task));
             thread.keeps_block = true;
+            thread.deadline = seen.and_then(|seen| seen.deadline);
             self.threads.insert(tid, thread);
         }
         Ok(())

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
+use bytes::Bytes;
 use migration::process::remote::Remote;
 use migration::process::tracee::{Stopped, TraceError};
 use migration::procfs;
@@ -11,7 +12,7 @@ use migration::sys::{pidfd, procvm};
 use rustix::fs::fcntl_get_seals;
 
 use super::Deputy;
-use super::state::Thread;
+use super::state::{Shadow, Thread};
 use super::work::Call;
 use crate::proc_files::counters::Counters;
 use crate::proc_files::{self, mappings};
@@ -45,20 +46,50 @@ impl Deputy {
         };
         let Some(text) = self.list(thread.pid, fd, (pid, &told)) else { return Ok(task) };
         let name = self.foothold.scratch();
-        procvm::write(task.tid(), name, b"maps\0").map_err(|_| TraceError::Died(task.tid()))?;
+        procvm::write(task.tid(), name, format!("{COPY_NAME}{pid}\0").as_bytes())
+            .map_err(|_| TraceError::Died(task.tid()))?;
         let mut remote = Remote::trapping(&self.waiter, task, self.foothold.code())?;
         // Without room for one more descriptor the program sees the list of its deputy.
         if let Ok(copy) = remote.call(libc::SYS_memfd_create, [name, libc::MFD_CLOEXEC.into(), 0, 0, 0, 0])? {
             if fill(thread.pid, copy, &text).is_some() {
-                let closes = remote.call(libc::SYS_fcntl, [fd, libc::F_GETFD as u64, 0, 0, 0, 0])? != Ok(0);
-                let _ = remote.call(
-                    libc::SYS_dup3,
-                    [copy, fd, if closes { libc::O_CLOEXEC as u64 } else { 0 }, 0, 0, 0],
-                )?;
+                replace(&mut remote, fd, copy)?;
             }
             let _ = remote.call(libc::SYS_close, [copy, 0, 0, 0, 0, 0])?;
         }
         remote.leave()
+    }
+
+    /// Serves `PROCMAP_QUERY`, which only the program's own address space can answer: the family comes home for it. A descriptor
+    /// that [`Deputy::show_mappings`] has replaced becomes the kernel's file again, at the same position.
+    pub(super) fn query_mappings(
+        &mut self,
+        thread: &mut Thread,
+        mut task: Stopped,
+        seq: u64,
+        fd: u64,
+    ) -> Result<Shadow, TraceError> {
+        let (tid, fd) = (task.tid(), fd & u64::from(u32::MAX));
+        if !self.can_come_home(thread.pid) {
+            self.answer(thread, tid, seq, -i64::from(libc::ENOTTY), FileClass::Other, Bytes::new());
+            return Ok(thread.park(task));
+        }
+        if let Some(pid) = path_of(thread.pid, fd).as_deref().and_then(copied_from) {
+            let path = self.foothold.scratch();
+            procvm::write(tid, path, format!("/proc/{pid}/maps\0").as_bytes())
+                .map_err(|_| TraceError::Died(tid))?;
+            let mut remote = Remote::trapping(&self.waiter, task, self.foothold.code())?;
+            let flags = (libc::O_RDONLY | libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
+            if let Ok(original) = remote.call(libc::SYS_open, [path, flags, 0, 0, 0, 0])? {
+                let position =
+                    remote.call(libc::SYS_lseek, [fd, 0, libc::SEEK_CUR as u64, 0, 0, 0])?.unwrap_or(0);
+                let _ = remote.call(libc::SYS_lseek, [original, position, libc::SEEK_SET as u64, 0, 0, 0])?;
+                replace(&mut remote, fd, original)?;
+                let _ = remote.call(libc::SYS_close, [original, 0, 0, 0, 0, 0])?;
+            }
+            task = remote.leave()?;
+        }
+        self.come_home(thread, tid, seq);
+        Ok(thread.park(task))
     }
 
     fn list(&self, reader: u32, fd: u64, (pid, told): (u32, &[u8])) -> Option<String> {
@@ -76,6 +107,17 @@ impl Deputy {
     }
 }
 
+/// Makes `fd` a duplicate of `by`, and keeps its close-on-exec flag.
+fn replace(remote: &mut Remote<'_>, fd: u64, by: u64) -> Result<(), TraceError> {
+    let closes = remote.call(libc::SYS_fcntl, [fd, libc::F_GETFD as u64, 0, 0, 0, 0])? != Ok(0);
+    remote.call(libc::SYS_dup3, [by, fd, if closes { libc::O_CLOEXEC as u64 } else { 0 }, 0, 0, 0]).map(drop)
+}
+
+/// The process whose list of mappings the file in memory with this path holds.
+fn copied_from(path: &str) -> Option<u32> {
+    path.strip_prefix("/memfd:")?.strip_prefix(COPY_NAME)?.strip_suffix(" (deleted)")?.parse().ok()
+}
+
 /// Writes through the deputy's own descriptor, and so with no more rights than that has, whatever it has become meanwhile.
 fn fill(pid: u32, fd: u64, text: &str) -> Option<()> {
     let process = pidfd::open(pid).ok()?;
@@ -88,3 +130,6 @@ fn fill(pid: u32, fd: u64, text: &str) -> Option<()> {
 fn path_of(pid: u32, fd: u64) -> Option<String> {
     fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?.into_os_string().into_string().ok()
 }
+
+/// The name of a copied list of mappings, before the pid.
+const COPY_NAME: &str = "maps-of-";

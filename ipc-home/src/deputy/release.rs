@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use crate::syscall::at_home::leaks_interruption;
-use crate::syscall::rest::needs_memory;
+use crate::syscall::marshal::Placed;
+use crate::syscall::rest::{has_pointer, needs_memory};
 use bytes::Bytes;
 use migration::leave::deputize::ShadowThread;
 use migration::process::tracee::{Stopped, TraceError};
@@ -112,7 +113,9 @@ impl Deputy {
         let mut concerned = Vec::new();
         for process in &family.processes {
             let Some(home) = self.processes.get(&process.pid) else { continue };
-            let wanted: BTreeMap<i32, SignalAction> = process.actions.iter().copied().collect();
+            let mut wanted = process.actions.clone();
+            self.keep_ignored_trap(process.pid, &mut wanted);
+            let wanted: BTreeMap<i32, SignalAction> = wanted.into_iter().collect();
             // Of a default action the image tells nothing, and home alone knows what becomes of children.
             let handled =
                 home.actions.iter().filter(|(_, action)| action.handler != 0).map(|(signal, _)| signal);
@@ -204,8 +207,10 @@ impl Deputy {
         failure.map_or(Ok(()), Err)
     }
 
-    fn end_call(&mut self, thread: &mut Thread, task: Stopped, call: Call, event: Event) -> Shadow {
+    fn end_call(&mut self, thread: &mut Thread, task: Stopped, mut call: Call, event: Event) -> Shadow {
         if event != Event::Signal(libc::SIGTRAP) {
+            call.keep_deadline(thread.pid);
+            thread.deadline = call.deadline.filter(|_| !call.has_expired);
             self.hold_if_signal(&task, event);
             if go_on_at_home(&task, &call).is_err() {
                 return Shadow::Lost;
@@ -227,11 +232,14 @@ impl Deputy {
 /// The interrupted call will be issued by the program itself, at home: its result must be one with which it can.
 fn go_on_at_home(task: &Stopped, call: &Call) -> Result<(), TraceError> {
     let registers = task.registers()?;
+    let points_to_slot = |placed: &Placed| call.anchor.is_none() && has_pointer(call.nr.into(), &placed.args);
     let instead = match registers.rax.cast_signed() {
         // Only the recall has interrupted it; if there is a signal after all, it ends with EINTR.
         INTERRUPTED if leaks_interruption(u64::from(call.nr)) => RESTART_WITHOUT_HANDLER,
         // The restart block points to a call buffer that will be gone.
-        RESTART_BLOCK if needs_memory(call.nr.into()) && call.anchor.is_none() => RESTART_WITHOUT_HANDLER,
+        RESTART_BLOCK if needs_memory(call.nr.into()) && call.placed.as_ref().is_some_and(points_to_slot) => {
+            RESTART_WITHOUT_HANDLER
+        }
         _ => return Ok(()),
     };
     task.set_registers(&Registers { rax: instead.cast_unsigned(), ..registers })

@@ -4,9 +4,10 @@ use crate::syscall::at_home::leaks_interruption;
 use bytes::Bytes;
 use migration::back::signals::{have_room, real_time};
 use migration::process::tracee::Stopped;
+use migration::procfs;
 use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_WITHOUT_HANDLER, Registers, Resume, SigInfo};
-use migration::sys::signal::{IGNORED_BY_DEFAULT, is_in};
-use migration::travel::image::{FamilyImage, ProcessImage};
+use migration::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, is_in};
+use migration::travel::image::{FamilyImage, ProcessImage, SignalAction};
 
 use super::Deputy;
 use super::descriptors::file_class;
@@ -29,7 +30,14 @@ impl Deputy {
     pub(super) fn on_signal(&mut self, thread: &mut Thread, task: &Stopped, signal: i32) -> Delivery {
         let action = self.processes.get(&thread.pid).and_then(|home| home.actions.get(&signal));
         let caught = action.is_some_and(|action| action.handler > IGNORE);
-        if !caught {
+        // The trap behind each call takes SIG_IGN away from SIGTRAP in this kernel.
+        if signal == libc::SIGTRAP && action.is_some_and(|action| action.handler == IGNORE) {
+            return Delivery::Kernel(0);
+        }
+        // A core of the deputy would have none of the program's memory: the body takes the signal, and comes home with it.
+        let dumps_core =
+            || !thread.is_dying && self.can_come_home(thread.pid) && leaves_core(thread.pid, signal);
+        if !caught && !dumps_core() {
             // A child may have been born with the stand-in for a handler that its parent has just given up.
             return Delivery::Kernel(if is_in(IGNORED_BY_DEFAULT, signal) { 0 } else { signal });
         }
@@ -91,6 +99,7 @@ impl Deputy {
             )
         };
         image.pending.retain(|info| SigInfo::of(info).is_some_and(|info| !is_mirrored(info)));
+        self.keep_ignored_trap(image.pid, &mut image.actions);
         let is_alone = image.threads.len() == 1;
         for thread in &mut image.threads {
             let unheard =
@@ -102,6 +111,17 @@ impl Deputy {
                 if is_alone && is_for_process { &mut image.pending } else { &mut thread.pending }.push(info);
             }
         }
+    }
+
+    /// Adds an ignored SIGTRAP to the captured actions of a body: homing's own traps reset it to the default in a guest's kernel.
+    pub(super) fn keep_ignored_trap(&self, pid: u32, actions: &mut Vec<(i32, SignalAction)>) {
+        let known = self.processes.get(&pid).and_then(|home| home.actions.get(&libc::SIGTRAP));
+        let is_missing = actions.iter().all(|(signal, _)| *signal != libc::SIGTRAP);
+        actions.extend(
+            known
+                .filter(|action| is_missing && action.handler == IGNORE)
+                .map(|action| (libc::SIGTRAP, *action)),
+        );
     }
 
     /// A signal that home's kernel ignores does not interrupt a call natively. A traced thread is interrupted all the
@@ -190,12 +210,22 @@ impl Deputy {
         let result = if untouched {
             interrupted_before(call.nr, call.issue, || file_class(thread.pid, call.first))
         } else {
-            registers.rax.cast_signed()
+            call.or_timeout(registers.rax.cast_signed())
         };
         let Ok(task) = self.show_mappings(thread, task, call.nr, result) else { return Shadow::Lost };
         self.finish(thread, task.tid(), call, result);
         thread.park(task)
     }
+}
+
+/// Whether the default action of a signal writes a core file of this process.
+fn leaves_core(pid: u32, signal: i32) -> bool {
+    let soft_limit = || {
+        let limits = procfs::text(format!("/proc/{pid}/limits")).ok()?;
+        let line = limits.lines().find_map(|line| line.strip_prefix("Max core file size"))?;
+        line.split_whitespace().next().map(str::to_owned)
+    };
+    is_in(DUMPED_AT_HOME, signal) && soft_limit().is_some_and(|limit| limit != "0")
 }
 
 const IGNORE: u64 = 1;

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::time::Instant;
 
 use bytes::Bytes;
+use migration::process::deadline::Deadline;
 use migration::process::tracee::{Running, Stopped, TraceError};
 use migration::sys::ptrace::Registers;
 use migration::travel::image::SignalAction;
@@ -80,6 +81,10 @@ pub(super) struct Thread {
     pub(super) replies: Replies<(ToBody, Bytes)>,
     /// It has made no call since the freeze: the restart block of the call that it was in is still there.
     pub(super) keeps_block: bool,
+    /// The deadline of the call that the last freeze or recall has interrupted, until the next call.
+    pub(super) deadline: Option<Deadline>,
+    /// Its body was killed, and it is to end by the same signal.
+    pub(super) is_dying: bool,
     /// Signals forwarded so far: the number of the last one.
     pub(super) signals: u64,
     /// Those that the body may not have heard of yet.
@@ -149,6 +154,8 @@ impl Thread {
             mappings: None,
             replies: Replies::default(),
             keeps_block: false,
+            deadline: None,
+            is_dying: false,
             signals: 0,
             unheard: VecDeque::new(),
             roused: false,

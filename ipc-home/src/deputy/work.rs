@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use migration::process::deadline::Deadline;
 use migration::sys::ptrace::Registers;
 use migration::travel::image::SignalAction;
 
@@ -28,6 +29,10 @@ pub struct Call {
     pub issue: Issue,
     /// When it began.
     pub began: Instant,
+    /// Set once the kernel's own timeout is later than the program's.
+    pub deadline: Option<Deadline>,
+    /// The call was interrupted because of that deadline.
+    pub has_expired: bool,
     /// It maps a file to see what others write.
     pub shares_file: bool,
 }
@@ -36,7 +41,18 @@ impl Call {
     /// A call without buffers that begins now.
     pub(super) fn plain(seq: u64, nr: u32, first: u64) -> Call {
         let (issue, began) = (Issue::First, Instant::now());
-        Call { seq, nr, first, placed: None, anchor: None, issue, began, shares_file: false }
+        Call {
+            seq,
+            nr,
+            first,
+            placed: None,
+            anchor: None,
+            issue,
+            began,
+            deadline: None,
+            has_expired: false,
+            shares_file: false,
+        }
     }
 
     /// The shadow thread's registers for issuing the call again with what is left of its timeout.

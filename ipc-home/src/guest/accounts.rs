@@ -7,7 +7,7 @@ use migration::sys::clock;
 use migration::sys::ptrace::Resume;
 use migration::sys::wait::Event;
 use migration::travel::image::ProcessImage;
-use migration::travel::supplement::{Account, Spent};
+use migration::travel::supplement::{Account, Peaks, Spent};
 
 use super::memory::View;
 use super::state::{BodyProcess, Standing};
@@ -52,8 +52,12 @@ impl Guest {
             // Their parents do not ask.
             self.closed.clear();
         }
-        self.closed
-            .insert(pid, Account { away: process.spent_away(), threads: Vec::new(), ..process.account });
+        let before = process.account.peaks;
+        let peaks = Peaks { own: before.own.max(procfs::peak_kib(process.outer)), ..before };
+        self.closed.insert(
+            pid,
+            Account { away: process.spent_away(), threads: Vec::new(), peaks, ..process.account },
+        );
     }
 
     /// Adds what was spent before to what the capture of a process has read here.
@@ -63,7 +67,9 @@ impl Guest {
             let tid = *self.by_outer.get(outer)?;
             Some((tid, self.threads.get(&tid)?.spent_before + *spent))
         });
-        *captured = Account { away: account.away + captured.away, threads: threads.collect(), ..*account };
+        let peaks = Peaks { own: account.peaks.own.max(captured.peaks.own), ..account.peaks };
+        *captured =
+            Account { away: account.away + captured.away, threads: threads.collect(), peaks, ..*account };
     }
 
     /// Home has made this call: where it tells of processor time, what was spent at guests is added.
@@ -71,16 +77,18 @@ impl Guest {
         let process = self.process_of(tid)?;
         match i64::from(nr) {
             libc::SYS_wait4 if result > 0 => {
-                let spent = self.claim(tid, u32::try_from(result).ok()?)?;
-                self.add_usage(tid, args[3], spent)
+                let usage = self.claim(tid, u32::try_from(result).ok()?)?;
+                self.add_usage(tid, args[3], usage)
             }
             libc::SYS_waitid if result == 0 && low_i32(args[3]) & libc::WNOWAIT == 0 => {
                 let mut pid = [0; 4];
                 View::of(process).read(args[2].wrapping_add(PID_IN_SIGINFO), &mut pid).ok()?;
-                let spent = self.claim(tid, u32::from_le_bytes(pid))?;
-                self.add_usage(tid, args[4], spent)
+                let usage = self.claim(tid, u32::from_le_bytes(pid))?;
+                self.add_usage(tid, args[4], usage)
             }
-            libc::SYS_getrusage if result == 0 => self.add_usage(tid, args[1], process.account.children),
+            libc::SYS_getrusage if result == 0 => {
+                self.add_usage(tid, args[1], (process.account.children, process.account.peaks.children))
+            }
             libc::SYS_times if result >= 0 => {
                 let (view, mut raw) = (View::of(process), [0; 32]);
                 view.read(args[0], &mut raw).ok()?;
@@ -108,25 +116,29 @@ impl Guest {
                 libc::RUSAGE_THREAD => thread.spent_before,
                 _ => process.account.at_home + process.account.away,
             };
-            self.add_usage(tid, registers.rsi, before);
+            self.add_usage(tid, registers.rsi, (before, process.account.peaks.own));
         }
         // A freeze does not wait for a moment in which no thread is here, and has left this one to stop by itself.
         running(if self.freezing { task.resume_to_stop() } else { task.resume(Resume::Cont, 0) })
     }
 
-    /// Takes over what a child has spent.
-    fn claim(&mut self, tid: u32, child: u32) -> Option<Spent> {
-        let Account { away, children, .. } = self.closed.remove(&child)?;
+    /// Takes over what a child has spent, and its peak memory in KiB.
+    fn claim(&mut self, tid: u32, child: u32) -> Option<(Spent, u64)> {
+        let Account { away, children, peaks, .. } = self.closed.remove(&child)?;
         let account = &mut self.processes.get_mut(&self.threads.get(&tid)?.pid)?.account;
+        let peak = peaks.own.max(peaks.children);
         account.children = account.children + away + children;
-        Some(away + children)
+        account.peaks.children = account.peaks.children.max(peak);
+        Some((away + children, peak))
     }
 
-    /// Adds to the times of the `struct rusage` at this address, if there is one.
-    fn add_usage(&self, tid: u32, addr: u64, spent: Spent) -> Option<()> {
-        let (view, mut raw) = (View::of(self.process_of(tid)?), [0; 32]);
+    /// Adds to the times of the `struct rusage` at this address, if there is one, and raises `ru_maxrss`, which follows them.
+    fn add_usage(&self, tid: u32, addr: u64, (spent, peak): (Spent, u64)) -> Option<()> {
+        let (view, mut raw) = (View::of(self.process_of(tid)?), [0; 40]);
         view.read(addr, &mut raw).ok()?;
-        view.write(addr, &(Spent::from_usage(&raw) + spent).to_usage()).ok()
+        let mut usage = (Spent::from_usage(raw.first_chunk()?) + spent).to_usage();
+        usage.extend(u64::from_le_bytes(*raw.last_chunk()?).max(peak).to_le_bytes());
+        view.write(addr, &usage).ok()
     }
 }
 

@@ -192,7 +192,7 @@ impl Guest {
         (result, tail): (i64, &[u8]),
     ) -> Standing {
         let Ok(registers) = task.registers() else { return Standing::Lost };
-        let is_made = matches!(&what, Trapped::Unborn | Trapped::Returning)
+        let is_made = matches!(&what, Trapped::Unborn | Trapped::Returning | Trapped::Crashing(_))
             || matches!(&what, Trapped::Birth(birth) if birth.tid != 0);
         if is_restart(result) && !is_made {
             // Home has a signal, which is here already: its handler runs first, then the call is made again.
@@ -203,6 +203,7 @@ impl Guest {
             Trapped::Settling(signal) | Trapped::Unsettled(signal, _) => {
                 self.enter_handler(tid, task, signal)
             }
+            Trapped::Crashing(signal) => self.got_core_limit(tid, task, signal, (result, tail)),
             Trapped::Homeward => waits(task, what),
             Trapped::Returning if is_restart(result) => {
                 self.ask_for_signals(tid);

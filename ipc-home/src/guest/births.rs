@@ -23,7 +23,7 @@ use super::state::{Birth, BodyProcess, Standing, Trapped};
 use super::thread::Thread;
 use super::{Guest, low_u32, running, waits};
 use crate::protocol::{FromBody, Issue};
-use crate::syscall::marshal::Request;
+use crate::syscall::marshal::{Memory, Request};
 use crate::syscall::vocabulary::CloneFlags;
 
 impl Guest {
@@ -93,7 +93,7 @@ impl Guest {
             (child, pidfd) => {
                 let Some(process) = self.process_of(tid) else { return Standing::Lost };
                 let number = i32::try_from(result.max(-1)).unwrap_or(-1).to_le_bytes();
-                if pidfd.is_some_and(|at| process.memory.write_all_at(&number, at).is_err()) {
+                if pidfd.is_some_and(|at| View::of(process).write(at, &number).is_err()) {
                     tracing::warn!(child, "the program does not hear of the descriptor of its child");
                 }
                 child

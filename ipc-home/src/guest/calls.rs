@@ -16,7 +16,7 @@ use super::memory::View;
 use super::state::{BodyProcess, Kind, Standing, Trapped, Waiting};
 use super::{Guest, running, waits};
 use crate::protocol::{FromBody, Issue};
-use crate::syscall::classify::classify;
+use crate::syscall::classify::{classify, is_unfiltered};
 use crate::syscall::marshal::{GatherError, Plan, Request, gather, gather_piece};
 use crate::syscall::vocabulary::{Class, Special};
 use crate::syscall::{name, rest};
@@ -69,7 +69,12 @@ impl Guest {
     /// Does with a call what its class says.
     fn dispatch(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
         let Waiting { notification: id, nr, args, .. } = call;
+        if self.has_crashed(tid) {
+            return Standing::Waiting(task, Waiting { kind: Kind::Homeward, ..call });
+        }
         let earlier = if self.terms.supplements { None } else { syscalls::earlier::class(nr, &args) };
+        let earlier =
+            earlier.or_else(|| syscalls::earlier::ioctl_class(nr, &args).filter(|_| !self.terms.more_ioctls));
         match earlier.unwrap_or_else(|| classify(nr, &args)) {
             Class::Refuse(errno) => self.answer(tid, task, id, Answer::Return(-i64::from(errno))),
             Class::ComesHome(errno) => self.call_at_home(tid, task, call, (name(nr), errno)),
@@ -118,9 +123,9 @@ impl Guest {
             {
                 self.call_at_home(tid, task, call, need)
             }
-            Ok(Plan { is_exact: false, .. }) if call.moved == 0 && self.can_come_home(tid) => {
-                let what = name(call.nr);
-                self.call_at_home(tid, task, call, (what, libc::EFAULT))
+            Ok(Plan { inexact: Some(inexact), .. }) if call.moved == 0 && self.can_come_home(tid) => {
+                self.ask_for_home(inexact.describe(call.nr, &call.args));
+                Standing::Waiting(task, Waiting { kind: Kind::Homeward, ..call })
             }
 
             Ok(Plan { request, image, scatter, split, .. }) => {
@@ -198,7 +203,7 @@ impl Guest {
             return Ok(());
         }
         match u32::try_from(registers.orig_rax) {
-            Ok(nr) if !matches!(classify(nr, &registers.arguments()), Class::Local) => {
+            Ok(nr) if !is_unfiltered(nr, &registers.arguments()) => {
                 task.set_registers(&Registers { rax: RESTART_ALWAYS.cast_unsigned(), ..registers })
             }
             _ => Ok(()),

@@ -57,7 +57,7 @@ pub enum Effect {
     /// Ask home to take the family back.
     ComeHome {
         /// What the program needs home for: a call, or a use of one.
-        what: &'static str,
+        what: String,
     },
     /// A thread has ended here: its stream ends behind its last words.
     Silent {

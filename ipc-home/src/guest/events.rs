@@ -63,6 +63,9 @@ impl Guest {
     /// The filter stopped a thread before a call that changes processes or mappings.
     fn trapped(&mut self, tid: u32, task: Stopped) -> Standing {
         let Ok(registers) = task.registers() else { return Standing::Lost };
+        if self.has_crashed(tid) {
+            return wait_for_home(task, &registers);
+        }
         let row = u32::try_from(registers.orig_rax).ok().and_then(row);
         let Some(Class::Special(special)) = row.map(|row| row.class) else {
             return running(task.resume(Resume::Cont, 0));
@@ -121,6 +124,7 @@ impl Guest {
             self.limits.remove(&pid);
         }
         self.processes.remove(&pid);
+        self.crashes.remove(&pid);
         let gone = self.threads.iter().filter(|(_, thread)| thread.pid == pid);
         self.effects.extend(gone.map(|(tid, _)| Effect::Silent { tid: *tid }));
         self.threads.retain(|_, thread| thread.pid != pid);

@@ -16,6 +16,7 @@ use super::{Guest, waits};
 use crate::protocol::FileClass;
 use crate::syscall::at_home::{self, Reach};
 use crate::syscall::marshal::{Split, SplitKind};
+use crate::syscall::{describe, name};
 
 /// What home does for the family. One of the first version does nothing of it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,10 +37,13 @@ pub struct Terms {
     pub maps_read_only: bool,
     /// A guest lets a thread wait before a fork when home answers it with `ComeHome`.
     pub waits_at_forks: bool,
+    /// It takes the commands of [`syscalls::earlier::ioctl_class`].
+    pub more_ioctls: bool,
 }
 
 impl Guest {
     /// A call that waits for its answer: `what` is its name for `homing why`, the errno for whoever may not come home.
+    /// The mere name of the call is completed with the argument that is the cause.
     pub(super) fn call_at_home(
         &mut self,
         tid: u32,
@@ -47,6 +51,9 @@ impl Guest {
         call: Waiting,
         (what, errno): (&'static str, i32),
     ) -> Standing {
+        if what == name(call.nr) && self.can_come_home(tid) {
+            self.ask_for_home(describe(call.nr, &call.args));
+        }
         if self.comes_home(tid, what) {
             return Standing::Waiting(task, Waiting { kind: Kind::Homeward, ..call });
         }
@@ -78,7 +85,7 @@ impl Guest {
                         split: Some(Split { kind: SplitKind::Write | SplitKind::Send, .. }),
                         ..
                     } => "a write of more than 256 KiB that must stay whole",
-                    _ => crate::syscall::name(call.nr),
+                    _ => name(call.nr),
                 };
                 self.call_at_home(tid, task, call, (what, libc::EIO))
             }
@@ -133,10 +140,15 @@ impl Guest {
             *self.refused.entry(what).or_default() += 1;
             return false;
         }
+        self.ask_for_home(what.to_owned());
+        true
+    }
+
+    /// Only the first reason is sent.
+    pub(super) fn ask_for_home(&mut self, what: String) {
         if !std::mem::replace(&mut self.has_asked_home, true) {
             self.effects.push_back(Effect::ComeHome { what });
         }
-        true
     }
 }
 

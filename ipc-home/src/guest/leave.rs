@@ -197,6 +197,7 @@ impl Guest {
         seen.calls = thread.seq - u64::from(thread.in_flight.is_some());
         seen.signals = thread.signals;
         self.as_told(&mut seen.pending);
+        self.add_crash(thread.pid, seen);
         if let Some(again) = thread.again {
             (seen.rest, seen.moved) = (again.rest, again.moved);
         }
@@ -216,6 +217,7 @@ impl Guest {
         self.freezing = false;
         let was_captured = std::mem::take(&mut self.captured);
         self.has_asked_home = false;
+        self.end_crashed();
         for thread in self.threads.values_mut() {
             if was_captured {
                 // Home may have taken the mask of the image, which can be a handler's.

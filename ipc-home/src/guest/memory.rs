@@ -6,11 +6,12 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 
-use migration::sys::{Errno, kernel, procmap, procvm, uffd};
+use migration::sys::{Errno, kernel, procvm, uffd};
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 
 use super::Guest;
 use super::effect::Effect;
+use super::protection::{self, Access};
 use super::state::{BodyProcess, Kind, Standing, Trapped};
 use crate::syscall::marshal::{Fault, Memory};
 
@@ -55,20 +56,21 @@ impl<'a> View<'a> {
         self.from_home.iter().any(|range| range.start < end && start < range.end)
     }
 
-    /// How far the program can write, by what the kernel says of its mappings. An older kernel is not asked so cheaply: there
-    /// it is as far as the program can read the first byte.
+    /// The end of the leading part of a range that the program's mappings open to this access.
+    fn allowed_end(&self, range: Range<u64>, access: Access) -> u64 {
+        protection::query(self.maps, range.clone(), access)
+            .or_else(|| protection::scan(self.outer, range.clone(), access))
+            .unwrap_or(range.end)
+    }
+
+    /// How far the program can write. Before Linux 6.11 it is too slow to find that out for every output: memory that is written
+    /// with `process_vm_writev`, which checks by itself, then counts as writable if its first byte is readable.
     fn writable_end(&self, start: u64, end: u64) -> u64 {
-        let Some(maps) = self.maps else { return end };
-        let mut at = start;
-        while at < end {
-            match procmap::find(maps, at) {
-                Ok(Some((range, true))) => at = range.end,
-                Ok(_) => return at,
-                Err(_) if procvm::read(self.outer, start, &mut [0]).is_ok() => return end,
-                Err(_) => return start,
-            }
+        if self.is_from_home(start, end) {
+            return self.allowed_end(start..end, Access::Write);
         }
-        end
+        protection::query(self.maps, start..end, Access::Write)
+            .unwrap_or_else(|| if self.read(start, &mut [0]).is_ok() { end } else { start })
     }
 
     /// The first page of a range that cannot be read.
@@ -87,6 +89,7 @@ impl<'a> View<'a> {
     fn absent(&self, addr: u64, len: usize) -> Fault {
         if let Some(page) = self.first_absent(addr, addr.saturating_add(len as u64))
             && self.is_from_home(page, page + PAGE)
+            && !protection::is_guard(self.outer, page)
         {
             self.missing.set(Some(page));
         }
@@ -97,8 +100,12 @@ impl<'a> View<'a> {
 impl Memory for View<'_> {
     fn read(&self, addr: u64, buf: &mut [u8]) -> Result<(), Fault> {
         let end = addr.checked_add(buf.len() as u64).ok_or(Fault { addr })?;
-        if !self.is_from_home(addr, end) {
-            return procvm::read(self.outer, addr, buf).map_err(|_| Fault { addr });
+        // This fails for memory that is only writable, which the program's own call could read.
+        if !self.is_from_home(addr, end) && procvm::read(self.outer, addr, buf).is_ok() {
+            return Ok(());
+        }
+        if self.allowed_end(addr..end, Access::Read) < end {
+            return Err(Fault { addr });
         }
         // This way never waits for a missing page: it fails with EIO, where the other one would wait for us.
         self.file.read_exact_at(buf, addr).map_err(|_| self.absent(addr, buf.len()))
@@ -108,8 +115,11 @@ impl Memory for View<'_> {
         let Some(end) = addr.checked_add(len) else { return Ok(0) };
         let end = self.writable_end(addr, end).min(end);
         // What comes back is written without waiting, so all pages must be there before.
-        if self.is_from_home(addr, end) && self.first_absent(addr, end).is_some() {
-            return Err(self.absent(addr, usize::try_from(end - addr).map_err(|_| Fault { addr })?));
+        if self.is_from_home(addr, end)
+            && let Some(page) = self.first_absent(addr, end)
+        {
+            let fault = self.absent(page, 1);
+            return if self.waits() { Err(fault) } else { Ok(page.saturating_sub(addr)) };
         }
         Ok(end - addr)
     }
@@ -122,6 +132,12 @@ impl Memory for View<'_> {
         let end = addr.checked_add(data.len() as u64).ok_or(Fault { addr })?;
         if !self.is_from_home(addr, end) {
             return procvm::write(self.outer, addr, data).map_err(|_| Fault { addr });
+        }
+        let allowed = self.allowed_end(addr..end, Access::Write);
+        if allowed < end {
+            // As the kernel does, write up to the first byte that faults.
+            let part = &data[..usize::try_from(allowed - addr).map_err(|_| Fault { addr })?];
+            return self.write(addr, part).and(Err(Fault { addr }));
         }
         if !kernel::tracks_writes() {
             // This way does not wait either for a page that is protected: it would fail.

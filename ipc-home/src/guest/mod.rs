@@ -20,6 +20,7 @@ mod calls;
 mod clocks;
 mod clone;
 mod cpu_time;
+mod crashes;
 mod direct;
 mod effect;
 mod events;
@@ -32,6 +33,7 @@ mod mapping;
 mod masks;
 mod memory;
 mod proc_files;
+mod protection;
 mod settle;
 mod signals;
 mod state;
@@ -96,6 +98,8 @@ pub struct Guest {
     /// The accounts of bodies that have ended here, until somebody has waited for them at home.
     closed: HashMap<u32, Account>,
     cpu_time: cpu_time::CpuTime,
+    /// By pid.
+    crashes: HashMap<u32, crashes::Crash>,
     /// On the memory of each process, by pid: a new program keeps those of the former one.
     limits: HashMap<u32, Limits>,
     terms: Terms,
@@ -129,6 +133,7 @@ impl Guest {
             going_home: false,
             closed: HashMap::new(),
             cpu_time: cpu_time::CpuTime::default(),
+            crashes: HashMap::new(),
             limits: HashMap::new(),
             terms,
             direct: direct::Direct::new(key),

@@ -81,6 +81,9 @@ impl Guest {
 
     /// Lets the kernel deliver the signal at whose delivery the thread stopped.
     pub(super) fn enter_handler(&mut self, tid: u32, task: Stopped, number: i32) -> Standing {
+        if Guest::dumps_core(&task, number) {
+            return self.crash(tid, task, number);
+        }
         let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
         thread.interrupted_at_home = false;
         if thread.own_mask.is_none() && thread.again.is_none() {

@@ -197,6 +197,8 @@ pub(super) enum Trapped {
     Settling(i32),
     /// Pages that the outputs of that call go to are being fetched.
     Unsettled(i32, u64),
+    /// Home's limit on core files, before this fatal signal is delivered.
+    Crashing(i32),
     /// The family is to come home. The thread stands before its call.
     Homeward,
 }

@@ -22,6 +22,8 @@ pub fn classify(nr: u32, args: &[u64; 6]) -> Class {
     match row.class {
         Class::Special(Special::Sleep | Special::Usage) => where_if(gate(row.class).test(args)),
         Class::Special(Special::Clock) if gate(row.class).test(args) == Trap::Allow => Class::Local,
+        Class::Special(Special::Policy) if is_local_policy(args) => Class::Local,
+        Class::Special(Special::Policy) => Class::ComesHome(libc::ENOSYS),
         class => class,
     }
 }
@@ -39,6 +41,20 @@ pub fn travels(class: Class) -> bool {
             Special::Exec | Special::Exit | Special::ExitGroup | Special::SigSuspend | Special::Mirror
         ),
     }
+}
+
+/// Whether an `mbind` asks only for the default or the local node, and moves no pages. That means the same on every machine.
+fn is_local_policy(&[_, _, mode, nodes, _, flags]: &[u64; 6]) -> bool {
+    let int = |arg: u64| i32::try_from(arg & u64::from(u32::MAX));
+    matches!(int(mode), Ok(libc::MPOL_DEFAULT | libc::MPOL_PREFERRED | libc::MPOL_LOCAL))
+        && nodes == 0
+        && int(flags) == Ok(0)
+}
+
+/// Whether the filter lets this very call run without the warden.
+#[must_use]
+pub fn is_unfiltered(nr: u32, args: &[u64; 6]) -> bool {
+    row(nr).is_some_and(|row| gate(row.class).test(args) == Trap::Allow)
 }
 
 fn where_if(trap: Trap) -> Class {
@@ -134,6 +150,7 @@ pub fn gate(class: Class) -> Gate {
         }
         Special::Mremap
         | Special::Exchange
+        | Special::Policy
         | Special::Lock
         | Special::SigAction
         | Special::SigMask

@@ -17,6 +17,7 @@ mod buffer;
 mod contained;
 mod gather;
 mod home;
+mod interfaces;
 mod layout;
 mod length;
 mod memory;
@@ -31,7 +32,7 @@ mod value;
 pub(crate) mod vector;
 
 pub use contained::Contained;
-pub use gather::{GatherError, Plan, gather, gather_piece};
+pub use gather::{GatherError, Inexact, Plan, gather, gather_piece};
 pub use home::{Placed, Refusal, place};
 pub use memory::{Fault, Memory};
 pub use request::{Anchor, Filled, Fixup, Output, Place, Request, When};

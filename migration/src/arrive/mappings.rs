@@ -42,7 +42,8 @@ pub(crate) fn restore(batch: &mut Batch, vma: &Vma) {
 
 /// Repeats the advice that the program has given.
 pub(crate) fn advise(batch: &mut Batch, vma: &Vma) {
-    let Advice { dont_fork, wipe_on_fork, dont_dump, huge, no_huge, no_reserve: _, locked: _ } = vma.advice;
+    let Advice { dont_fork, wipe_on_fork, dont_dump, huge, no_huge, no_reserve: _, locked: _, hints: _ } =
+        vma.advice;
     let wanted = [
         (dont_fork, libc::MADV_DONTFORK),
         (wipe_on_fork, libc::MADV_WIPEONFORK),

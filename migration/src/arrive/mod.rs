@@ -1,5 +1,6 @@
 //! Into a process: an empty one with the right number, its mappings and threads, and what it may take of its node.
 
+mod advice;
 pub mod body;
 pub(crate) mod confinement;
 pub mod groups;

@@ -3,8 +3,8 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 
-use crate::arrive::mappings;
 use crate::arrive::vessel::BuildError;
+use crate::arrive::{advice, mappings};
 use crate::cpu::tiles;
 use crate::process::batch::Batch;
 use crate::process::foothold::Foothold;
@@ -36,6 +36,7 @@ impl Work<'_> {
         if image.supplement.may_use_tiles {
             tiles::request(&mut batch);
         }
+        advice::renew(&mut batch, &image.layout, self.foothold);
         mappings::lock(&mut batch, &image.layout);
         batch.run(&mut self.remote)?;
         self.queue_signals(libc::SYS_rt_sigqueueinfo, &[image.pid.into()], &image.pending)

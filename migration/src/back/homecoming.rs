@@ -20,6 +20,7 @@ use crate::process::landing::SYSCALL;
 use crate::process::remote::Remote;
 use crate::process::tracee::{Stopped, TraceError, Waiter};
 use crate::procfs::{self, MapLine};
+use crate::sys::procvm;
 use crate::sys::ptrace::OPTIONS;
 use crate::travel::image::{Backing, Layout, ProcessImage, Vma};
 use crate::travel::pages::{PAGE_BYTES, Run};
@@ -121,7 +122,7 @@ pub fn let_go(
         let (task, _) = settle(work, thread)?;
         settled.push(task);
     }
-    leave_no_trace(pid, &mut settled, foothold, waiter)?;
+    leave_no_trace(&image, &mut settled, foothold, waiter)?;
     for task in settled {
         match task.set_options(OPTIONS).and_then(|()| task.detach(0)) {
             // A thread that was let go before this one has ended the program meanwhile.
@@ -134,13 +135,13 @@ pub fn let_go(
 
 /// Unmaps the foothold by means of a `syscall` instruction elsewhere: the code page cannot unmap itself.
 fn leave_no_trace(
-    pid: u32,
+    image: &ProcessImage,
     settled: &mut [Stopped],
     foothold: Foothold,
     waiter: &Waiter,
 ) -> Result<(), BuildError> {
     let Some(leader) = settled.first_mut() else { return Ok(()) };
-    let range = foothold.range();
+    let (pid, range) = (image.pid, foothold.range());
     let missing = || io::Error::other("the program has no syscall instruction");
     let at = match Vdso::of(pid)?.syscall() {
         Some(at) => at,
@@ -149,6 +150,12 @@ fn leave_no_trace(
     with(leader, |task| {
         // The registers may ask for a restart: leaving puts back exactly these.
         let mut remote = Remote::stepping(waiter, task, at)?;
+        // Every call before this ends in a trap, which resets an ignored SIGTRAP to its default.
+        if let Some((_, action)) = image.actions.iter().find(|(signal, _)| *signal == libc::SIGTRAP) {
+            procvm::write(pid, foothold.scratch(), &action.to_bytes()).map_err(io::Error::from)?;
+            let args = [libc::SIGTRAP as u64, foothold.scratch(), 0, 8, 0, 0];
+            remote.must("setting the action of SIGTRAP", libc::SYS_rt_sigaction, args)?;
+        }
         let args = [range.start, range.end - range.start, 0, 0, 0, 0];
         remote.must("unmapping the foothold", libc::SYS_munmap, args)?;
         Ok(remote.leave()?)

@@ -3,3 +3,4 @@
 pub mod homecoming;
 pub mod signals;
 pub mod staging;
+pub mod timeouts;

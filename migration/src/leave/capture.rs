@@ -91,6 +91,7 @@ pub fn capture(
         let mut seen = thread_image(&task, signal.as_ref(), &memory)?;
         seen.pending.extend(pending.get_mut(index).map(std::mem::take).unwrap_or_default());
         seen.rest = settle_call(&mut seen.registers, task.tid(), at_home.then_some(&frozen.waits));
+        seen.deadline = frozen.waits.deadline(task.tid());
         let mut remote = match access {
             Access::Healing(area) => Remote::healing(waiter, task, area)?,
             Access::Trap { code, scratch } => {
@@ -103,6 +104,7 @@ pub fn capture(
             let spent = injected.spent(&mut remote, libc::RUSAGE_SELF)?;
             let account = &mut injected.image.supplement.account;
             *(if at_home { &mut account.at_home } else { &mut account.away }) = spent;
+            account.peaks.own = procfs::peak_kib(pid);
         }
         injected.thread(&mut remote, &mut seen)?;
         let spent = injected.spent(&mut remote, libc::RUSAGE_THREAD)?;

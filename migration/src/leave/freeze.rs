@@ -65,6 +65,10 @@ impl Frozen {
                 Ok(0) => {
                     // Thread ids wrap round, so the leader's need not be the lowest.
                     frozen.threads.sort_by_key(|thread| (thread.task.tid() != pid, thread.task.tid()));
+                    for thread in &frozen.threads {
+                        // A thread that has died fails the next step.
+                        let _ = frozen.waits.confirm(pid, &thread.task);
+                    }
                     return Ok(frozen);
                 }
                 Ok(_) => {}

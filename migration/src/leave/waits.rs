@@ -5,10 +5,13 @@
 
 use std::collections::HashMap;
 use std::fs;
+use std::time::Duration;
 
 use syscalls::at_home::leaks_interruption;
-use syscalls::rest::{self, RESTART, continued, limit_ms, uncounted};
+use syscalls::rest::{self, RESTART, continued};
 
+use crate::process::deadline::{self, Deadline};
+use crate::process::tracee::{Stopped, TraceError};
 use crate::procfs;
 use crate::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use crate::travel::image::Rest;
@@ -24,8 +27,10 @@ struct Wait {
     continues: Option<u64>,
     /// Where it waited: its next instruction.
     rip: u64,
-    /// Since when, at least, in nanoseconds.
-    waited_ns: Option<u64>,
+    /// When the call times out, at the latest.
+    deadline: Option<Deadline>,
+    /// How often the thread had gone to sleep when that was measured.
+    sleeps: Option<u64>,
 }
 
 impl Waits {
@@ -47,10 +52,29 @@ impl Waits {
         self.0.get(&tid).filter(|wait| wait.rip == rip)?.continues
     }
 
-    /// How long a thread at `rip` has waited at least, in nanoseconds.
+    /// The deadline of the call in which a frozen thread was interrupted.
     #[must_use]
-    pub fn waited_ns(&self, tid: u32, rip: u64) -> Option<u64> {
-        self.0.get(&tid).filter(|wait| wait.rip == rip)?.waited_ns
+    pub fn deadline(&self, tid: u32) -> Option<Deadline> {
+        self.0.get(&tid)?.deadline
+    }
+
+    /// Keeps the deadline of a thread that has just stopped only if it is still in the same call. A call that came home with a
+    /// deadline has it in its number, which becomes a plain one again.
+    pub(super) fn confirm(&mut self, pid: u32, task: &Stopped) -> Result<(), TraceError> {
+        let (tid, registers) = (task.tid(), task.registers()?);
+        let is_waiting = deadline::is_interruption(registers.rax.cast_signed());
+        if let Some(nr) = deadline::untagged(&registers) {
+            self.0.entry(tid).or_default().deadline =
+                Deadline::from_tag(pid, &registers).filter(|_| is_waiting);
+            return task.set_registers(&Registers { orig_rax: nr, ..registers });
+        }
+        if let Some(wait) = self.0.get_mut(&tid) {
+            // The stop is the only sleep since then.
+            let has_not_run = || procfs::sleeps(pid, tid) == wait.sleeps.map(|sleeps| sleeps + 1);
+            wait.deadline =
+                wait.deadline.filter(|it| is_waiting && it.nr == registers.orig_rax && has_not_run());
+        }
+        Ok(())
     }
 }
 
@@ -101,9 +125,10 @@ pub(super) fn settle_call(registers: &mut Registers, tid: u32, waits: Option<&Wa
 
 /// What is left of a timeout of which only the waiting was seen.
 fn counted(registers: &Registers, tid: u32, waits: Option<&Waits>) -> Rest {
-    let waited_ns = waits.and_then(|waits| waits.waited_ns(tid, registers.rip));
-    match (waited_ns, rest::limit_ms(registers.orig_rax, &registers.arguments())) {
-        (Some(waited_ns), Some(limit_ms)) => Rest::Left((limit_ms * NS_PER_MS).saturating_sub(waited_ns)),
+    match waits.and_then(|waits| waits.deadline(tid)) {
+        Some(deadline) if rest::uncounted(registers.orig_rax).is_some() => {
+            Rest::Left(u64::try_from(deadline.left().as_nanos()).unwrap_or(u64::MAX))
+        }
         _ => Rest::Whole,
     }
 }
@@ -112,22 +137,26 @@ fn look(pid: u32, tid: u32) -> Option<Wait> {
     let call = Call::of(pid, tid)?;
     if call.nr == RESTART {
         let place = fs::read_to_string(format!("/proc/{pid}/task/{tid}/wchan")).unwrap_or_default();
-        return Some(Wait { continues: call.continued(&place), rip: call.rip, waited_ns: None });
+        return Some(Wait { continues: call.continued(&place), rip: call.rip, ..Wait::default() });
     }
-    let is_measured = uncounted(call.nr).is_some() && limit_ms(call.nr, &call.args).is_some_and(|ms| ms > 0);
-    is_measured.then(|| Wait { continues: None, rip: call.rip, waited_ns: waited_ns(pid, tid) })
+    let mut sleeps = None;
+    let deadline = Deadline::of(pid, (call.nr, &call.args), || {
+        sleeps = procfs::sleeps(pid, tid);
+        waited_ns(pid, tid).map(Duration::from_nanos)
+    })?;
+    Some(Wait { continues: None, rip: call.rip, deadline: Some(deadline), sleeps })
 }
 
 /// A call in which a thread waits.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Call {
-    pub(super) nr: u64,
+pub(crate) struct Call {
+    pub(crate) nr: u64,
     pub(super) args: [u64; 6],
     rip: u64,
 }
 
 impl Call {
-    pub(super) fn of(pid: u32, tid: u32) -> Option<Call> {
+    pub(crate) fn of(pid: u32, tid: u32) -> Option<Call> {
         // Of a thread that does not wait the file says "running".
         Call::parse(&fs::read_to_string(format!("/proc/{pid}/task/{tid}/syscall")).ok()?)
     }
@@ -172,7 +201,6 @@ fn exec_start_ns(task: &str) -> Option<u64> {
 const PROCESSOR_FIELD: usize = 39;
 
 const EINTR: i64 = -4;
-const NS_PER_MS: u64 = 1_000_000;
 
 #[cfg(test)]
 mod tests {

@@ -6,16 +6,16 @@ use std::os::fd::AsRawFd;
 
 use super::{Errno, check};
 
-/// A mapping of the process whose `maps` file this is, if there is one at this address; and whether it can be written.
+/// A mapping of the process whose `maps` file this is, if there is one at this address; and its `PROT_*` bits.
 ///
 /// # Errors
 /// The kernel's; ENOTTY before Linux 6.11.
-pub fn find(maps: &File, addr: u64) -> Result<Option<(Range<u64>, bool)>, Errno> {
+pub fn find(maps: &File, addr: u64) -> Result<Option<(Range<u64>, u32)>, Errno> {
     let mut query = Query { size: size_of::<Query>() as u64, addr, ..Query::default() };
     // SAFETY: the structure has the size that it names, and no buffers for names.
     let asked = unsafe { libc::ioctl(maps.as_raw_fd(), PROCMAP_QUERY, &raw mut query) };
     match check(asked.into()) {
-        Ok(_) => Ok(Some((query.start..query.end, query.vma_flags & WRITABLE != 0))),
+        Ok(_) => Ok(Some((query.start..query.end, (query.vma_flags & PROTECTION) as u32))),
         Err(Errno(libc::ENOENT)) => Ok(None),
         Err(errno) => Err(errno),
     }
@@ -40,7 +40,8 @@ struct Query {
 }
 
 const PROCMAP_QUERY: libc::c_ulong = 0xc068_6611;
-const WRITABLE: u64 = 2;
+/// The flags for reading, writing and executing have the values of `PROT_*`.
+const PROTECTION: u64 = 7;
 
 #[cfg(test)]
 mod tests {
@@ -54,8 +55,8 @@ mod tests {
         if at(&local) == Err(Errno(libc::ENOTTY)) {
             return;
         }
-        assert!(at(&local).unwrap().unwrap().1);
-        assert!(!at(constant).unwrap().unwrap().1);
+        assert_eq!(at(&local).unwrap().unwrap().1.cast_signed(), libc::PROT_READ | libc::PROT_WRITE);
+        assert_eq!(at(constant).unwrap().unwrap().1.cast_signed() & libc::PROT_WRITE, 0);
         assert_eq!(find(&maps, 0x1000), Ok(None));
     }
 }

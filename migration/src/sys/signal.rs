@@ -18,6 +18,17 @@ pub const REAL_TIME: u64 = u64::MAX << 31;
 pub const IGNORED_BY_DEFAULT: u64 =
     bit(libc::SIGCHLD) | bit(libc::SIGCONT) | bit(libc::SIGURG) | bit(libc::SIGWINCH);
 
+/// The signals for whose core dump a program comes home: all that dump core by default but SIGTRAP, which homing's own traps use.
+pub const DUMPED_AT_HOME: u64 = bit(libc::SIGQUIT)
+    | bit(libc::SIGILL)
+    | bit(libc::SIGABRT)
+    | bit(libc::SIGBUS)
+    | bit(libc::SIGFPE)
+    | bit(libc::SIGSEGV)
+    | bit(libc::SIGXCPU)
+    | bit(libc::SIGXFSZ)
+    | bit(libc::SIGSYS);
+
 /// Whether a number, which may be any, is in a set.
 #[must_use]
 pub fn is_in(set: u64, number: i32) -> bool {

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::process::deadline::Deadline;
 pub use crate::sys::ptrace::{Registers, RseqArea};
 use crate::travel::pages::{PAGE, Run};
 use crate::travel::supplement::Supplement;
@@ -172,6 +173,20 @@ pub struct Advice {
     pub no_reserve: bool,
     /// `lo`: locked in memory.
     pub locked: bool,
+    /// Travels in the [supplement](crate::travel::supplement).
+    #[serde(skip)]
+    pub hints: Hints,
+}
+
+/// The `madvise` states that an image has no room for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hints {
+    /// `sr`: read in sequence.
+    pub sequential: bool,
+    /// `rr`: read at random.
+    pub random: bool,
+    /// `mg`: equal pages may be merged.
+    pub mergeable: bool,
 }
 
 /// A mapping of the kernel: `[vdso]`, `[vvar]`, `[vvar_vclock]`.
@@ -269,6 +284,9 @@ pub struct ThreadImage {
     pub moved: u64,
     /// Signals that home has forwarded to it so far.
     pub signals: u64,
+    /// When the interrupted call times out. Only home knows it, and it does not travel.
+    #[serde(skip)]
+    pub deadline: Option<Deadline>,
 }
 
 /// How much is left of the timeout of a call that is to be issued again.

@@ -10,7 +10,7 @@ use crate::arrive::sharing::{self, SharedMemory};
 use crate::leave::segments;
 use crate::process::scratch;
 use crate::procfs::{self, MapLine};
-use crate::travel::image::{Advice, Backing, Layout, SpecialVma, Vma};
+use crate::travel::image::{Advice, Backing, Hints, Layout, SpecialVma, Vma};
 use crate::travel::shared;
 
 /// A mapping that ties the process to its node, with the reason in words.
@@ -152,6 +152,7 @@ fn classify(
             no_huge: has("nh"),
             no_reserve: has("nr"),
             locked: has("lo"),
+            hints: Hints { sequential: has("sr"), random: has("rr"), mergeable: has("mg") },
         },
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use transport::Facts;
 
 use crate::process::limits::Limits;
-use crate::travel::image::FamilyImage;
+use crate::travel::image::{FamilyImage, Hints, Layout, ProcessImage};
 
 /// Of one process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,6 +31,18 @@ pub struct Account {
     pub children: Spent,
     /// Anywhere, by thread id.
     pub threads: Vec<(u32, Spent)>,
+    /// Travels as a fact of its own.
+    #[serde(skip)]
+    pub peaks: Peaks,
+}
+
+/// The largest resident set sizes in KiB, as in `ru_maxrss`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peaks {
+    /// The peak of the process at former nodes.
+    pub own: u64,
+    /// The peak of the children that it has waited for at guests.
+    pub children: u64,
 }
 
 /// Processor time in microseconds.
@@ -72,10 +84,12 @@ impl FamilyImage {
     /// Those of all processes, in their order.
     #[must_use]
     pub fn supplements(&self) -> Vec<Facts> {
-        let tell = |Supplement { account, limits, may_use_tiles }: &Supplement| {
-            Facts::default().with(ACCOUNT, account).with(LIMITS, limits).with(TILES, may_use_tiles)
+        let tell = |process: &ProcessImage| {
+            let Supplement { account, limits, may_use_tiles } = &process.supplement;
+            let facts = Facts::default().with(PEAKS, &account.peaks).with(HINTS, &hints(&process.layout));
+            facts.with(ACCOUNT, account).with(LIMITS, limits).with(TILES, may_use_tiles)
         };
-        self.processes.iter().map(|process| tell(&process.supplement)).collect()
+        self.processes.iter().map(tell).collect()
     }
 
     /// Takes in what was told before the image; a process does without what is missing.
@@ -86,11 +100,25 @@ impl FamilyImage {
                 limits: facts.get(LIMITS).unwrap_or_default(),
                 may_use_tiles: facts.get(TILES).unwrap_or_default(),
             };
+            process.supplement.account.peaks = facts.get(PEAKS).unwrap_or_default();
+            for (index, hints) in facts.get::<Vec<(u32, Hints)>>(HINTS).unwrap_or_default() {
+                if let Some(vma) = process.layout.vmas.get_mut(index as usize) {
+                    vma.advice.hints = hints;
+                }
+            }
         }
     }
 }
 
+/// The mappings that have hints, by their index.
+fn hints(layout: &Layout) -> Vec<(u32, Hints)> {
+    let all = (0..).zip(layout.vmas.iter().map(|vma| vma.advice.hints));
+    all.filter(|(_, hints)| *hints != Hints::default()).collect()
+}
+
 const ACCOUNT: &str = "account";
+const HINTS: &str = "hints";
+const PEAKS: &str = "peaks";
 const LIMITS: &str = "limits";
 const TILES: &str = "tiles";
 
@@ -102,7 +130,6 @@ mod tests {
     use transport::wire;
 
     use super::*;
-    use crate::travel::image::ProcessImage;
 
     #[test]
     fn it_travels_beside_the_image_and_not_in_it() {

@@ -83,8 +83,13 @@ fn call(name: &str) -> Vec<u8> {
         }
     };
     let number = u32::try_from(number).unwrap_or(u32::MAX).to_le_bytes();
-    [&[0xb8][..], &number, &[0x0f, 0x05, 0xc3]].concat() // mov eax, number; syscall; ret
+    let check: &[u8] = if name == GETRANDOM { &REFUSE_QUERY } else { &[] };
+    [&[0xb8][..], &number, &[0x0f, 0x05], check, &[0xc3]].concat() // mov eax, number; syscall; ...; ret
 }
+
+/// `cmp r8, -1; jne +7; mov rax, -EINVAL`. With ~0 as its fifth argument `getrandom` is asked how to allocate its state. The system
+/// call returns 0 for that and fills in nothing; after an error the C library does without the vdso.
+const REFUSE_QUERY: [u8; 13] = [0x49, 0x83, 0xf8, 0xff, 0x75, 7, 0x48, 0xc7, 0xc0, 0xea, 0xff, 0xff, 0xff];
 
 /// It keeps a state in the program's memory, whose form belongs to one kernel.
 const GETRANDOM: &str = "getrandom";
@@ -108,5 +113,22 @@ mod tests {
         assert_eq!((bridge.code.len(), bridge.entries.len()), (own.bytes().len(), functions.len()));
         let alone = Bridge::new(own, &Image::default(), 0).code;
         assert!(alone[functions["time"].clone()].starts_with(&[0xb8, 201, 0, 0, 0, 0x0f, 0x05, 0xc3]));
+    }
+
+    #[test]
+    fn getrandom_gives_bytes_and_refuses_the_query_for_its_state() {
+        let bytes: Vec<String> = call(GETRANDOM).iter().map(u8::to_string).collect();
+        let source = format!(
+            r#"asm("entry: .byte {}");
+            long entry(void *, long, long, void *, long);
+            int main(void) {{ char b[64]; return entry(0, 0, 0, b, -1) != -22 || entry(b, 8, 0, b + 8, 56) != 8; }}"#,
+            bytes.join(",")
+        );
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("entry.c"), source).unwrap();
+        let mut shell = std::process::Command::new("sh");
+        assert!(
+            shell.args(["-c", "cc entry.c && ./a.out"]).current_dir(&directory).status().unwrap().success()
+        );
     }
 }

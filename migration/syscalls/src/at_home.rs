@@ -150,7 +150,8 @@ pub fn on_stop(nr: u32) -> Option<OnStop> {
 /// Whether a mere freeze and thaw may make a call return `EINTR` to the program.
 #[must_use]
 pub fn leaks_interruption(nr: u64) -> bool {
-    let stop = u32::try_from(nr).ok().and_then(on_stop);
+    // The kernel ignores the upper half of the number.
+    let stop = u32::try_from(nr & u64::from(u32::MAX)).ok().and_then(on_stop);
     matches!(stop, Some(OnStop::Leaks | OnStop::Ends))
 }
 
@@ -168,6 +169,10 @@ mod tests {
     #[test]
     fn what_is_seen_outside_cannot_be_made_twice() {
         for nr in [libc::SYS_write, libc::SYS_read, libc::SYS_kill, libc::SYS_openat, i64::MAX] {
+            assert!(is_lasting(nr), "{nr}");
+        }
+        // The first moves the file position if its offset is -1; the others consume a writeback error.
+        for nr in [libc::SYS_preadv2, libc::SYS_syncfs, libc::SYS_sync_file_range] {
             assert!(is_lasting(nr), "{nr}");
         }
         assert!(!is_lasting(libc::SYS_getppid));

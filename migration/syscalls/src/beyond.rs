@@ -7,6 +7,8 @@ use super::commands::sockopt;
 struct Use {
     nr: u32,
     when: &'static [When],
+    /// The argument, for messages.
+    with: &'static str,
     /// What a program gets that may not come home.
     errno: i32,
 }
@@ -21,20 +23,25 @@ enum When {
 
 use When::{Has, Is, IsNot};
 
-const USES: [Use; 10] = [
+static USES: [Use; 10] = [
     // The kernel goes on reading the buffer behind the end of the call, unless it refuses that for flags of its own.
-    Use { nr: 44, when: &[Has(3, MSG_ZEROCOPY, OF_KERNEL)], errno: libc::ENOBUFS },
-    Use { nr: 46, when: &[Has(2, MSG_ZEROCOPY, OF_KERNEL)], errno: libc::ENOBUFS },
-    Use { nr: 307, when: &[Has(3, MSG_ZEROCOPY, OF_KERNEL)], errno: libc::ENOBUFS },
+    Use { nr: 44, when: &[Has(3, MSG_ZEROCOPY, OF_KERNEL)], with: "MSG_ZEROCOPY", errno: libc::ENOBUFS },
+    Use { nr: 46, when: &[Has(2, MSG_ZEROCOPY, OF_KERNEL)], with: "MSG_ZEROCOPY", errno: libc::ENOBUFS },
+    Use { nr: 307, when: &[Has(3, MSG_ZEROCOPY, OF_KERNEL)], with: "MSG_ZEROCOPY", errno: libc::ENOBUFS },
     // Each node counts the processor time that was spent there.
-    Use { nr: 160, when: &[Is(0, RLIMIT_CPU)], errno: libc::EPERM },
-    Use { nr: 302, when: &[Is(1, RLIMIT_CPU), IsNot(2, 0)], errno: libc::EPERM },
-    Use { nr: 38, when: &[IsNot(0, ITIMER_REAL)], errno: libc::EINVAL },
-    Use { nr: 222, when: &[Is(0, PROCESS_TIME)], errno: libc::EINVAL },
-    Use { nr: 222, when: &[Is(0, THREAD_TIME)], errno: libc::EINVAL },
-    Use { nr: 230, when: &[Is(0, PROCESS_TIME)], errno: libc::EINVAL },
+    Use { nr: 160, when: &[Is(0, RLIMIT_CPU)], with: "RLIMIT_CPU", errno: libc::EPERM },
+    Use { nr: 302, when: &[Is(1, RLIMIT_CPU), IsNot(2, 0)], with: "RLIMIT_CPU", errno: libc::EPERM },
+    Use {
+        nr: 38,
+        when: &[IsNot(0, ITIMER_REAL)],
+        with: "ITIMER_VIRTUAL or ITIMER_PROF",
+        errno: libc::EINVAL,
+    },
+    Use { nr: 222, when: &[Is(0, PROCESS_TIME)], with: "CLOCK_PROCESS_CPUTIME_ID", errno: libc::EINVAL },
+    Use { nr: 222, when: &[Is(0, THREAD_TIME)], with: "CLOCK_THREAD_CPUTIME_ID", errno: libc::EINVAL },
+    Use { nr: 230, when: &[Is(0, PROCESS_TIME)], with: "CLOCK_PROCESS_CPUTIME_ID", errno: libc::EINVAL },
     // The policy of an address, or the node of its page.
-    Use { nr: 239, when: &[IsNot(4, 0)], errno: libc::ENOSYS },
+    Use { nr: 239, when: &[IsNot(4, 0)], with: "MPOL_F_* flags", errno: libc::ENOSYS },
 ];
 
 /// The errno for programs that may not come home, if this call is such a use.
@@ -43,12 +50,22 @@ pub fn errno(nr: u32, args: &[u64; 6]) -> Option<i32> {
     if nr == SETSOCKOPT && sockopt::has_pointers(args) {
         return Some(libc::ENOPROTOOPT);
     }
+    find(nr, args).map(|it| it.errno)
+}
+
+/// The argument that makes this call such a use, for messages.
+#[must_use]
+pub fn argument(nr: u32, args: &[u64; 6]) -> Option<&'static str> {
+    find(nr, args).map(|it| it.with)
+}
+
+fn find(nr: u32, args: &[u64; 6]) -> Option<&'static Use> {
     let holds = |when: &When| match *when {
         Is(arg, value) => args[arg] & LOW == value,
         IsNot(arg, value) => args[arg] != value,
         Has(arg, all, none) => args[arg] & (all | none) == all,
     };
-    USES.iter().find(|it| it.nr == nr && it.when.iter().all(holds)).map(|it| it.errno)
+    USES.iter().find(|it| it.nr == nr && it.when.iter().all(holds))
 }
 
 const SETSOCKOPT: u32 = 54;

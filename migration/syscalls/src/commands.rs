@@ -41,6 +41,13 @@ impl Commands {
         self.row(args).and_then(|command| command.reach).unwrap_or(Reach::World)
     }
 
+    /// The kernel's name of a command, or its number in words.
+    #[must_use]
+    pub fn name(&self, args: &[u64; 6]) -> String {
+        self.row(args)
+            .map_or_else(|| format!("command {:#x}", low(args[self.key])), |row| row.name.to_owned())
+    }
+
     fn row(&self, args: &[u64; 6]) -> Option<&'static Command> {
         let code = low(args[self.key]);
         let at = self.table.binary_search_by_key(&code, |command| command.code).ok()?;
@@ -67,6 +74,12 @@ pub fn is_guessed(nr: u32, args: &[u64; 6]) -> bool {
     i64::from(nr) == libc::SYS_ioctl
         && IOCTL.row(args).is_none()
         && !ioctl::is_as_encoded(low(args[IOCTL.key]))
+}
+
+/// The name of this `ioctl` command; `None` for any other call, and for a command without a row.
+#[must_use]
+pub fn ioctl_name(nr: u32, args: &[u64; 6]) -> Option<&'static str> {
+    (i64::from(nr) == libc::SYS_ioctl).then(|| IOCTL.row(args)).flatten().map(|command| command.name)
 }
 
 static IOCTL: Commands =

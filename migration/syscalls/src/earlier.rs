@@ -13,6 +13,15 @@ pub fn class(nr: u32, args: &[u64; 6]) -> Option<Class> {
     }
 }
 
+/// The same for a home without the capability `more-ioctls`.
+#[must_use]
+pub fn ioctl_class(nr: u32, args: &[u64; 6]) -> Option<Class> {
+    let name = super::commands::ioctl_name(nr, args)?;
+    MORE_IOCTLS.contains(&name).then_some(Class::ComesHome(libc::ENOTTY))
+}
+
+const MORE_IOCTLS: &[&str] = &["SIOCGIFCONF", "SIOCETHTOOL", "SIOCGIFMAP", "PROCMAP_QUERY"];
+
 const AT_GUEST: &[&str] = &[
     "getrusage",
     "times",

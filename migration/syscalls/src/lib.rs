@@ -3,11 +3,13 @@
 pub mod at_home;
 pub mod beyond;
 pub mod commands;
+mod describe;
 pub mod earlier;
 pub mod rest;
 pub mod table;
 pub mod vocabulary;
 
+pub use describe::describe;
 pub use table::row;
 
 /// The kernel's name of a number, `"unknown"` where the table has no row.

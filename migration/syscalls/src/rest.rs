@@ -84,6 +84,37 @@ pub fn uncounted(nr: u64) -> Option<usize> {
     find(nr).filter(|row| row.block.is_none()).and_then(millis)
 }
 
+/// Where a call has a relative timeout that starts again if the call is made again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Timeout {
+    /// A number of milliseconds; the call then returns 0.
+    Millis(u64),
+    /// The `struct timespec` at this address; the call then has this raw result.
+    Timespec(u64, i64),
+    /// The descriptor may have one: `SO_RCVTIMEO` of a socket, or `VTIME` of a terminal.
+    Input(u64),
+    /// The descriptor may have one: `SO_SNDTIMEO` of a socket.
+    Output(u64),
+}
+
+/// The timeout of this call, unless the kernel writes back what is left of it or it names an instant.
+#[must_use]
+pub fn timeout(nr: u64, args: &[u64; 6]) -> Option<Timeout> {
+    let timespec =
+        |arg: usize, errno: i32| (args[arg] != 0).then_some(Timeout::Timespec(args[arg], -i64::from(errno)));
+    let fd = args[0] & u64::from(u32::MAX);
+    match find(nr)?.name {
+        "epoll_pwait2" => timespec(3, 0),
+        "rt_sigtimedwait" => timespec(2, libc::EAGAIN),
+        "semtimedop" => timespec(3, libc::EAGAIN),
+        "read" | "readv" | "recvfrom" | "recvmsg" | "recvmmsg" | "accept" | "accept4" => {
+            Some(Timeout::Input(fd))
+        }
+        "write" | "writev" | "sendto" | "sendmsg" | "sendmmsg" => Some(Timeout::Output(fd)),
+        _ => limit_ms(nr, args).map(Timeout::Millis),
+    }
+}
+
 fn resumed_at_home(nr: u64) -> Option<&'static Row> {
     find(nr).filter(|row| row.block.is_some() && row.at_home.is_some())
 }

@@ -150,6 +150,8 @@ const fn check(row: &Row) {
             | Arg::MsgOut
             | Arg::Timeout
             | Arg::Mask
+            | Arg::Interfaces
+            | Arg::Ethtool
             | Arg::SigsetPair => {}
         }
         at += 1;
@@ -176,6 +178,7 @@ pub(super) const fn can_be_forwarded(class: Class) -> bool {
             | Special::SigAction
             | Special::SigMask
             | Special::SigReturn
+            | Special::Policy
             | Special::Clock
             | Special::Lock => false,
             Special::Exec

@@ -63,6 +63,8 @@ pub enum Special {
     Exchange,
     /// Keeps memory from being swapped out: at the guest, unless less of it may be locked there than at home.
     Lock,
+    /// Sets the NUMA policy of a range: at the guest if it names no node, since node numbers are home's.
+    Policy,
     /// Runs at the guest and at home, home's result counts: a setting of the thread that both kernels need.
     Mirror,
 }
@@ -126,6 +128,10 @@ pub enum Arg {
     Mask,
     /// The sixth argument of `pselect6`: a pointer to (pointer to a signal set, its size).
     SigsetPair,
+    /// A `struct ifconf`, which points to the array that receives the addresses of the network interfaces.
+    Interfaces,
+    /// A `struct ifreq` that points to an ethtool request.
+    Ethtool,
     /// Depends on the command in another argument: see the tables in `commands`.
     ByCommand,
 }

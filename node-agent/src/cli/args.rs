@@ -202,6 +202,12 @@ pub enum Verb {
     /// Try whether programs can leave this machine and come to it; started by an agent
     #[command(hide = true, name = TRIAL_VERB)]
     Trial,
+    /// Time out the calls of a program that has come home; started by a warden
+    #[command(hide = true, name = migration::back::timeouts::VERB)]
+    EndWaits {
+        /// One for each thread
+        waits: Vec<migration::back::timeouts::TimedWait>,
+    },
     /// Watch over one attempt of a job; started by an agent
     #[command(hide = true, name = PARENT_VERB)]
     JobParent {

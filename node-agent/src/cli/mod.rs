@@ -125,6 +125,8 @@ fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
         Verb::PortWorker => ports::worker::main()
             .map_err(|error| Failure::new(ExitCode::Failed, "cannot work for the relay", error)),
         Verb::Warden(args) => keep(&args),
+        Verb::EndWaits { waits } => migration::back::timeouts::end_in_time(&waits)
+            .map_err(|error| Failure::new(ExitCode::Failed, "cannot time out calls", error)),
         Verb::Trial => crate::trial::main(),
         Verb::NodeInit { .. } | Verb::DevKeeper { .. } | Verb::JobProgram { .. } => Ok(()),
     }

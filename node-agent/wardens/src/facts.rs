@@ -12,7 +12,7 @@ pub(super) fn own() -> Facts {
     let facts =
         Facts::default().with(VERSION, &version).with(VDSO, &own.bytes()).with(VDSO_DATA, &own.data());
     let capabilities = [SHARES_MEMORY, SUPPLEMENTS, WAYS, FILLS_ONCE, MAPS_READ_ONLY, WAITS_AT_FORKS];
-    capabilities.into_iter().fold(facts, |facts, name| facts.with(name, &true))
+    capabilities.into_iter().fold(facts.with(MORE_IOCTLS, &true), |facts, name| facts.with(name, &true))
 }
 
 /// What the other one does for a family; a guest warden has only the terms that both sides share.
@@ -24,6 +24,7 @@ pub(super) fn terms(of: &Facts) -> Terms {
         opens_families: has(OPEN_FAMILIES),
         supplements: has(SUPPLEMENTS),
         ways: has(WAYS),
+        more_ioctls: has(MORE_IOCTLS),
         fills_once: has(FILLS_ONCE),
         maps_read_only: has(MAPS_READ_ONLY),
         waits_at_forks: has(WAITS_AT_FORKS),
@@ -55,6 +56,7 @@ const VERSION: &str = "version";
 const TAKES_BACK: &str = "takes-back";
 const OPEN_FAMILIES: &str = "open-families";
 const SHARES_MEMORY: &str = "shares-memory";
+const MORE_IOCTLS: &str = "more-ioctls";
 const SUPPLEMENTS: &str = "supplements";
 const FILLS_ONCE: &str = "fills-once";
 const MAPS_READ_ONLY: &str = "maps-read-only";

@@ -137,7 +137,7 @@ impl Guest {
                     libc::SYS_epoll_wait,
                     [epoll.fd.unsigned_abs().into(), poll.addr, share as u64, 0, 0, 0],
                 );
-                let plan = gather(call.nr, &call.args, &view).ok().filter(|plan| plan.is_exact);
+                let plan = gather(call.nr, &call.args, &view).ok().filter(|plan| plan.inexact.is_none());
                 let plan = plan.ok_or_else(|| {
                     view.missing().map_or(Outcome::Home(poll.ways.clone()), Outcome::Missing)
                 })?;

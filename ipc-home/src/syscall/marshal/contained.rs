@@ -89,6 +89,8 @@ impl<'p> Contained<'p> {
             Arg::Out(len) | Arg::InOut(len) | Arg::Always(len) => {
                 self.length(addr, len).is_some_and(|len| self.holds(addr, len))
             }
+            // No confined program may make these calls, so the pointers inside are not followed.
+            Arg::Interfaces | Arg::Ethtool => false,
             Arg::Timeout | Arg::Remaining => self.holds(addr, TIMESPEC_BYTES),
             Arg::IovOut(entries) => self.vector(addr, args[entries]),
             Arg::MsgIn => self.holds(addr, HEADER_BYTES),

@@ -9,6 +9,7 @@ use super::split::Split;
 use crate::syscall::classify::{arguments, classify, travels};
 use crate::syscall::commands::is_guessed;
 use crate::syscall::vocabulary::{Arg, Class, Len};
+use crate::syscall::{describe, name};
 
 /// A gathered call.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,9 +22,33 @@ pub struct Plan {
     pub scatter: Scatter,
     /// Set if this is one piece of a larger call.
     pub split: Option<Split>,
-    /// It ends as the program's own call would. Otherwise it is the nearest that can be had away from home: something does not fit
-    /// the slot, an operand is guessed, or a buffer can be used in part, and only the kernel knows how far it gets there.
-    pub is_exact: bool,
+    /// Set if the call may not end as the program's own would. It is then the nearest that can be had away from home.
+    pub inexact: Option<Inexact>,
+}
+
+/// Why a gathered call may differ from the program's own. Arguments count from 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Inexact {
+    /// This argument does not fit the slot.
+    TooLarge(usize),
+    /// The memory of this argument can be used in part, and only the kernel knows how far it gets there.
+    EndsEarly(usize),
+    /// The operand of a command is guessed from its number.
+    Guessed,
+}
+
+impl Inexact {
+    /// Names the call and the argument, for users.
+    #[must_use]
+    pub fn describe(self, nr: u32, args: &[u64; 6]) -> String {
+        match self {
+            Inexact::TooLarge(i) => format!("{} with too much data in argument {}", name(nr), i + 1),
+            Inexact::EndsEarly(i) => {
+                format!("{} with a partly inaccessible buffer in argument {}", name(nr), i + 1)
+            }
+            Inexact::Guessed => describe(nr, args),
+        }
+    }
 }
 
 /// Why a call, or one of its arguments, is not sent.
@@ -107,18 +132,20 @@ pub fn gather_piece(nr: u32, args: &[u64; 6], from: u64, memory: &impl Memory) -
     let kinds = arguments(nr, args).ok_or(GatherError::NotForwarded)?;
     let memory = Watched::new(memory);
     let mut gather = Gather::new(nr, args, from, &memory);
-    let mut fits = true;
+    let mut inexact = is_guessed(nr, args).then_some(Inexact::Guessed);
     for (i, kind) in kinds.into_iter().enumerate() {
+        memory.is_output.set(matches!(kind, Arg::Out(len) if !matches!(len, Len::Deref(_))));
         let before = (gather.layout.mark(), gather.args, gather.handled, gather.split);
         if let Err(error) = gather.argument(i, kind) {
-            fits &= !error.is_ours();
+            inexact = inexact.or(error.is_ours().then_some(Inexact::TooLarge(i)));
             gather.layout.go_back(before.0);
             (gather.args, gather.handled, gather.split) = (before.1, before.2, before.3);
             gather.spoil(i, classify(nr, args), error)?;
         }
+        inexact = inexact.or(memory.has_met_an_edge().then_some(Inexact::EndsEarly(i)));
     }
     let plan = gather.layout.finish(gather.nr, gather.args, gather.split)?;
-    Ok(Plan { is_exact: fits && !memory.has_met_an_edge() && !is_guessed(nr, args), ..plan })
+    Ok(Plan { inexact, ..plan })
 }
 
 pub(super) struct Gather<'m, M> {
@@ -170,6 +197,8 @@ impl<'m, M: Memory> Gather<'m, M> {
             Arg::Timeout => self.timeout(i, addr)?,
             Arg::Remaining => self.remaining(i, addr)?,
             Arg::SigsetPair => self.sigset_pair(i, addr)?,
+            Arg::Interfaces => self.interfaces(i, addr)?,
+            Arg::Ethtool => self.ethtool(i, addr)?,
             Arg::IovIn(count) | Arg::IovOut(count) => {
                 self.vector(i, addr, count, matches!(kind, Arg::IovIn(_)))?;
             }

@@ -131,7 +131,7 @@ impl Layout {
             image: self.image,
             scatter: Scatter::new(self.sinks, self.fault),
             split,
-            is_exact: true,
+            inexact: None,
         })
     }
 

@@ -40,11 +40,13 @@ pub struct Fault {
 pub(super) struct Watched<'m, M> {
     memory: &'m M,
     has_met_an_edge: Cell<bool>,
+    /// The kernel only writes the current argument, so read-only memory is the same as none.
+    pub(super) is_output: Cell<bool>,
 }
 
 impl<'m, M: Memory> Watched<'m, M> {
     pub(super) fn new(memory: &'m M) -> Self {
-        Watched { memory, has_met_an_edge: Cell::new(false) }
+        Watched { memory, has_met_an_edge: Cell::new(false), is_output: Cell::new(false) }
     }
 
     pub(super) fn has_met_an_edge(&self) -> bool {
@@ -69,7 +71,7 @@ impl<M: Memory> Memory for Watched<'_, M> {
 
     fn room(&self, addr: u64, len: u64) -> Result<u64, Fault> {
         let room = self.memory.room(addr, len)?;
-        if room < len {
+        if room < len && (room > 0 || !self.is_output.get()) {
             self.fell_short(addr);
         }
         Ok(room)

@@ -40,6 +40,7 @@ const READS_USER: u32 = 1;
 const POINTER_FAMILIES: [u8; 15] =
     [0x94, 0x93, b'd', b'V', b'A', b'U', 0xae, 0xaa, b'N', 0xfd, 0x22, b'L', b'W', 0x1b, 0xaf];
 
+// PROCMAP_QUERY is sent, but never executed in the deputy: home prepares the descriptor and recalls the family.
 commands! { COMMANDS:
     0x125e     BLKROGET           Home => World, Out(Bytes(4));
     0x1260     BLKGETSIZE         Home => World, Out(Bytes(8));
@@ -97,6 +98,7 @@ commands! { COMMANDS:
     0x8906     SIOCGSTAMP_OLD     Home => World, Out(Bytes(16));
     0x8907     SIOCGSTAMPNS_OLD   Home => World, Out(Bytes(16));
     0x8910     SIOCGIFNAME        Home => World, InOut(Bytes(40));
+    0x8912     SIOCGIFCONF        Home => World, Interfaces;
     0x8913     SIOCGIFFLAGS       Home => World, InOut(Bytes(40));
     0x8914     SIOCSIFFLAGS       Home => World, In(Bytes(40));
     0x8915     SIOCGIFADDR        Home => World, InOut(Bytes(40));
@@ -111,7 +113,9 @@ commands! { COMMANDS:
     0x8927     SIOCGIFHWADDR      Home => World, InOut(Bytes(40));
     0x8933     SIOCGIFINDEX       Home => World, InOut(Bytes(40));
     0x8942     SIOCGIFTXQLEN      Home => World, InOut(Bytes(40));
+    0x8946     SIOCETHTOOL        Home => World, Ethtool;
     0x8954     SIOCGARP           Home => World, InOut(Bytes(68));
+    0x8970     SIOCGIFMAP         Home => World, InOut(Bytes(40));
     0xb701     NS_GET_USERNS      Home => World, Val;
     0xb702     NS_GET_PARENT      Home => World, Val;
     0xb703     NS_GET_NSTYPE      Home => World, Val;
@@ -127,4 +131,5 @@ commands! { COMMANDS:
     0x80087601 FS_IOC_GETVERSION  Home => World, Out(Bytes(4));
     0xc0189436 FIDEDUPERANGE      ComesHome(EOPNOTSUPP), Val;
     0xc020660b FS_IOC_FIEMAP      ComesHome(EOPNOTSUPP), Val;
+    0xc0686611 PROCMAP_QUERY      Home => World, Val;
 }

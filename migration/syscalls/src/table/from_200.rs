@@ -41,7 +41,7 @@ rows! {
     234 tgkill           Home => Signal(0), Never, Once, Whole, [Val, Val, Val];
     235 utimes           Home => World, Never, Once, Whole, [Path, In(Bytes(32))];
     236 vserver          Refuse(ENOSYS);
-    237 mbind            ComesHome(ENOSYS);
+    237 mbind            Special(Policy);
     238 set_mempolicy    Home => Open, Never, Once, Whole, [Val, In(Bits(2)), Val];
     239 get_mempolicy    Home => Open, Never, Again, Whole, [Out(Bytes(4)), Out(Bits(2)), Val, Val, Val];
     240 mq_open          Home => World, Never, Once, Whole, [Text, Val, Val, In(Bytes(64))];
@@ -85,7 +85,7 @@ rows! {
     275 splice           Home => Open, ByFile(Untried), Once, Whole,
             [Fd, InOut(Bytes(8)), Fd, InOut(Bytes(8)), Val, Val];
     276 tee              Home => Open, ByFile(Untried), Once, Whole, [Fd, Fd, Val, Val];
-    277 sync_file_range  Home => Open, Never, Again, Whole, [Fd, Val, Val, Val];
+    277 sync_file_range  Home => Open, Never, Once, Whole, [Fd, Val, Val, Val];
     278 vmsplice         ComesHome(ENOSYS);
     279 move_pages       ComesHome(ENOSYS);
     280 utimensat        Home => World, Never, Once, Whole, [Fd, Path, In(Bytes(32)), Val];

@@ -9,7 +9,7 @@ rows! {
     303 name_to_handle_at Home => World, Never, Once, Whole, [Fd, Path, Always(Handle), Always(MountId(4)), Val];
     304 open_by_handle_at Home => World, Never, Once, Whole, [Fd, In(Handle), Val];
     305 clock_adjtime    Home => World, Never, Once, Whole, [Val, InOut(Bytes(208))];
-    306 syncfs           Home => Open, Never, Again, Whole, [Fd];
+    306 syncfs           Home => Open, Never, Once, Whole, [Fd];
     307 sendmmsg         Home => Peer(1), ByFile(Ends), Once, Whole, [Fd, MsgsIn(2), Val, Val];
     308 setns            ComesHome(EPERM);
     309 getcpu           Local;
@@ -30,8 +30,8 @@ rows! {
     324 membarrier       Local;
     325 mlock2           Special(Lock);
     326 copy_file_range  Home => Open, Never, Once, Whole, [Fd, InOut(Bytes(8)), Fd, InOut(Bytes(8)), Val, Val];
-    327 preadv2          Home => Open, Never, Again, ReadsAt(3), [Fd, IovOut(2), Val, Val, Val, Val];
-    328 pwritev2         Home => Open, Never, Once, WritesAt(3), [Fd, IovIn(2), Val, Val, Val, Val];
+    327 preadv2          Home => Open, ByFile(Ends), Once, ReadsAt(3), [Fd, IovOut(2), Val, Val, Val, Val];
+    328 pwritev2         Home => Open, ByFile(Ends), Once, WritesAt(3), [Fd, IovIn(2), Val, Val, Val, Val];
     329 pkey_mprotect    ComesHome(ENOSYS);
     330 pkey_alloc       Refuse(ENOSPC);
     331 pkey_free        ComesHome(ENOSYS);

@@ -1,12 +1,15 @@
 //! From a guest to home: the deputies become the program again.
 
 use std::fs::File;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use ipc_home::deputy::Deputy;
 use migration::arrive::vessel::BuildError;
 use migration::back::homecoming;
 use migration::back::staging::Staging;
+use migration::back::timeouts::{self, TimedWait};
 use migration::cpu;
 use migration::process::foothold::Foothold;
 use migration::process::remote::Remote;
@@ -80,9 +83,13 @@ impl HomeWarden {
     pub(super) fn let_all_go(&mut self) -> Result<(), String> {
         let foothold = self.foothold.ok_or("the family is not away")?;
         self.shared().trim();
-        for image in std::mem::take(&mut self.under_way()?.family).processes {
+        let mut waits = Vec::new();
+        for mut image in std::mem::take(&mut self.under_way()?.family).processes {
+            self.deputy.iter().for_each(|deputy| deputy.hand_over_deadlines(&mut image));
+            waits.extend(timeouts::tag_calls(&mut image));
             self.let_go(image, foothold);
         }
+        end_in_time(&waits);
         Ok(())
     }
 
@@ -219,6 +226,18 @@ impl HomeWarden {
                 tracing::warn!(pid, %error, "memory that came home for nothing stays until the deputy ends");
             }
         }
+    }
+}
+
+/// Starts the process that ends these calls at their deadlines. It may outlive the warden.
+fn end_in_time(waits: &[TimedWait]) {
+    if waits.is_empty() {
+        return;
+    }
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("homing").arg(timeouts::VERB).args(waits.iter().map(TimedWait::to_string));
+    if let Err(error) = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
+        tracing::warn!(%error, "the timeouts of waiting calls start again");
     }
 }
 

@@ -1,0 +1,71 @@
+/* Children that end by a signal which dumps core. */
+#include "case.h"
+
+#include <glob.h>
+#include <sys/stat.h>
+
+enum { MEMORY_MIB = 16 };
+
+/* Has a child fill some memory and end so; returns its peak in MiB. */
+static long run_child(void (*end)(void), rlim_t core_limit)
+{
+    struct rusage usage;
+    int status;
+    pid_t child = fork();
+
+    if (child == 0) {
+        NEED(setrlimit(RLIMIT_CORE, &(struct rlimit){core_limit, core_limit}) == 0);
+        memset(memory(MEMORY_MIB * MIB, MAP_PRIVATE), 1, MEMORY_MIB * MIB);
+        end();
+        _exit(0);
+    }
+    NEED(wait4(child, &status, 0, &usage) == child);
+    SHOW(status);
+    return usage.ru_maxrss / 1024;
+}
+
+/* With the default of `kernel.core_pattern` the file is in the working directory. */
+static void dump_core(void (*end)(void))
+{
+    char directory[] = "cores.XXXXXX";
+    struct stat core = {0};
+    glob_t found;
+
+    NEED(mkdtemp(directory) && chdir(directory) == 0);
+    station();
+    SHOW(run_child(end, 100 * MIB) >= MEMORY_MIB - 1);
+    if (glob("core*", 0, NULL, &found) == 0)
+        NEED(stat(found.gl_pathv[0], &core) == 0 && unlink(found.gl_pathv[0]) == 0);
+    SHOW(core.st_size >= MEMORY_MIB * MIB);
+}
+
+static void fault(void)
+{
+    *(volatile int *)8 = 1;
+}
+
+static void nothing(void)
+{
+}
+
+CASE(core_of_a_fault)
+{
+    dump_core(fault);
+}
+
+CASE(core_of_an_abort)
+{
+    dump_core(abort);
+}
+
+CASE(peak_memory_of_children)
+{
+    struct rusage usage;
+
+    station();
+    SHOW(run_child(nothing, 0) >= MEMORY_MIB - 1);
+    SHOW(run_child(fault, 0) >= MEMORY_MIB - 1);
+    station();
+    NEED(getrusage(RUSAGE_CHILDREN, &usage) == 0);
+    SHOW(usage.ru_maxrss / 1024 >= MEMORY_MIB - 1);
+}

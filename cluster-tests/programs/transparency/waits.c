@@ -1,0 +1,129 @@
+/* Calls whose timeout the kernel starts again when they are interrupted and made again. */
+#include "case.h"
+
+#include <netinet/in.h>
+#include <poll.h>
+#include <sys/epoll.h>
+#include <sys/sem.h>
+#include <sys/socket.h>
+#include <termios.h>
+
+enum { KINDS = 10, SECONDS = 6, LONG_POLL = 600, SYS_EPOLL_PWAIT2 = 441 };
+
+static double now(void)
+{
+    struct timespec time;
+
+    clock_gettime(CLOCK_MONOTONIC, &time);
+    return time.tv_sec + time.tv_nsec / 1e9;
+}
+
+static int with_timeout(int socket, int option)
+{
+    NEED(setsockopt(socket, SOL_SOCKET, option, &(struct timeval){SECONDS, 0}, sizeof(struct timeval)) == 0);
+    return socket;
+}
+
+static int terminal_with_timeout(void)
+{
+    int master = posix_openpt(O_RDWR | O_NOCTTY), slave = -1;
+    struct termios settings;
+
+    NEED(unlockpt(master) == 0 && (slave = open(ptsname(master), O_RDWR | O_NOCTTY)) >= 0);
+    NEED(tcgetattr(slave, &settings) == 0);
+    cfmakeraw(&settings);
+    settings.c_cc[VMIN] = 0;
+    settings.c_cc[VTIME] = 10 * SECONDS;
+    NEED(tcsetattr(slave, TCSANOW, &settings) == 0);
+    return slave;
+}
+
+static long wait_by(int kind)
+{
+    struct timespec time = {SECONDS, 0};
+    struct pollfd nothing[LONG_POLL];
+    struct epoll_event event;
+    char bytes[PAGE] = {0};
+    int pair[2], id;
+    long result;
+
+    NEED(socketpair(AF_UNIX, SOCK_STREAM, 0, pair) == 0);
+    switch (kind) {
+    case 0:
+        return outcome(poll(NULL, 0, 1000 * SECONDS));
+    case 1:
+        return outcome(poll(memset(nothing, -1, sizeof nothing), LONG_POLL, 1000 * SECONDS));
+    case 2:
+        return outcome(epoll_wait(epoll_create1(0), &event, 1, 1000 * SECONDS));
+    case 3:
+        return outcome(syscall(SYS_EPOLL_PWAIT2, epoll_create1(0), &event, 1, &time, NULL, 8));
+    case 4:
+        return outcome(sigtimedwait(&(sigset_t){0}, NULL, &time));
+    case 5:
+        id = semget(IPC_PRIVATE, 1, 0600);
+        result = outcome(semtimedop(id, &(struct sembuf){0, -1, 0}, 1, &time));
+        semctl(id, 0, IPC_RMID);
+        return result;
+    case 6:
+        return outcome(recv(with_timeout(pair[0], SO_RCVTIMEO), bytes, 1, 0));
+    case 7:
+        NEED(listen(id = socket(AF_INET, SOCK_STREAM, 0), 1) == 0);
+        return outcome(accept(with_timeout(id, SO_RCVTIMEO), NULL, NULL));
+    case 8:
+        NEED(setsockopt(pair[0], SOL_SOCKET, SO_SNDBUF, &(int){PAGE}, sizeof(int)) == 0);
+        while (send(pair[0], bytes, PAGE, MSG_DONTWAIT) > 0)
+            continue;
+        return outcome(send(with_timeout(pair[0], SO_SNDTIMEO), bytes, 1, 0));
+    default:
+        return outcome(read(terminal_with_timeout(), bytes, 1));
+    }
+}
+
+static struct wait {
+    int kind;
+    long result;
+    double began, ended;
+} waits[KINDS];
+
+static void *run(void *argument)
+{
+    struct wait *wait = argument;
+
+    wait->began = now();
+    wait->result = wait_by(wait->kind);
+    wait->ended = now();
+    return NULL;
+}
+
+/* The first station comes halfway through the waits. One that starts again there, or later, takes half as long again. */
+static void wait_through(int stations)
+{
+    pthread_t threads[KINDS];
+    double moved;
+
+    for (int i = 0; i < KINDS; i++) {
+        waits[i].kind = i;
+        NEED(pthread_create(&threads[i], NULL, run, &waits[i]) == 0);
+    }
+    sleep(SECONDS / 2);
+    while (stations--)
+        station();
+    moved = now();
+    for (int i = 0; i < KINDS; i++) {
+        NEED(pthread_join(threads[i], NULL) == 0);
+        double due = waits[i].began + SECONDS;
+        int is_early = waits[i].ended < due - 0.05, is_late = waits[i].ended > (due > moved ? due : moved) + SECONDS / 2 - 0.5;
+        printf("kind %d: result %ld, early %d, late %d\n", i, waits[i].result, is_early, is_late);
+    }
+}
+
+CASE(timeouts_through_a_return)
+{
+    station();
+    wait_through(2);
+}
+
+CASE(timeouts_through_two_departures)
+{
+    wait_through(4);
+}

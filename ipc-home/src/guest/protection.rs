@@ -1,0 +1,69 @@
+//! The page protection of a body. `/proc/PID/mem` ignores it, so it is checked before each access that goes that way.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::ops::Range;
+
+use migration::procfs;
+use migration::sys::{kernel, pagemap, procmap};
+use migration::travel::pages::PAGE;
+
+/// What the kernel does with the memory of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Access {
+    Read,
+    Write,
+}
+
+impl Access {
+    fn is_allowed_by(self, protection: u32) -> bool {
+        // On x86 a writable page is always readable.
+        let any_of = match self {
+            Access::Read => libc::PROT_READ | libc::PROT_WRITE,
+            Access::Write => libc::PROT_WRITE,
+        };
+        protection.cast_signed() & any_of != 0
+    }
+}
+
+/// The end of the leading part of `range` that allows the access; `None` if the kernel lacks `PROCMAP_QUERY` (Linux 6.11).
+pub(super) fn query(maps: Option<&File>, range: Range<u64>, access: Access) -> Option<u64> {
+    let maps = maps.filter(|_| kernel::tracks_writes())?;
+    let mut at = range.start;
+    while at < range.end {
+        match procmap::find(maps, at).ok()? {
+            Some((mapping, protection)) if access.is_allowed_by(protection) => at = mapping.end,
+            _ => return Some(at),
+        }
+    }
+    Some(range.end)
+}
+
+/// The same on any kernel, from the text of `/proc/PID/maps` up to the range. That is much slower.
+pub(super) fn scan(pid: u32, range: Range<u64>, access: Access) -> Option<u64> {
+    let lines = BufReader::new(File::open(format!("/proc/{pid}/maps")).ok()?).split(b'\n');
+    let mut at = range.start;
+    for line in lines {
+        let mapping = procfs::map_line(&String::from_utf8_lossy(&line.ok()?))?;
+        if mapping.end <= at {
+            continue;
+        }
+        if mapping.start > at || !access.is_allowed_by(mapping.protection) {
+            break;
+        }
+        at = mapping.end;
+        if at >= range.end {
+            break;
+        }
+    }
+    Some(at.min(range.end))
+}
+
+/// Whether a page faults because of `MADV_GUARD_INSTALL`, which its mapping does not show.
+pub(super) fn is_guard(pid: u32, page: u64) -> bool {
+    let query = pagemap::Query { any_of: pagemap::guard(), ..pagemap::Query::default() };
+    query.any_of != 0
+        && File::open(format!("/proc/{pid}/pagemap")).is_ok_and(|file| {
+            pagemap::scan(&file, page, page + PAGE, query).is_ok_and(|found| !found.is_empty())
+        })
+}

@@ -1,0 +1,71 @@
+//! The `ioctl` commands that ask about network interfaces and have a pointer inside their structure (netdevice(7)).
+
+use super::PAYLOAD_BYTES;
+use super::gather::{Gather, GatherError};
+use super::layout::Spot;
+use super::length::to_usize;
+use super::memory::{Fault, Memory, read_bytes, read_u32, read_u64};
+use super::request::{Filled, Place, When};
+use super::unusable::unusable;
+use super::vector::{self, Segment};
+
+impl<M: Memory> Gather<'_, M> {
+    /// A `struct ifconf`. Only its length is written back, and as much of the array as that says.
+    pub(super) fn interfaces(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
+        let length = read_u32(self.memory, addr)?;
+        let array = read_u64(self.memory, addr.wrapping_add(IFC_BUF.into()))?;
+        let room = if length.cast_signed() < 0 || array == 0 { 0 } else { length };
+        if room > PAYLOAD_BYTES {
+            return Err(GatherError::TooMany);
+        }
+        let header = self.layout.put(&[length.into(), unusable(array, 1)].map(u64::to_le_bytes).concat())?;
+        self.point(i, Spot::Image(header));
+        let to = vec![Segment { addr: array, len: room.into() }];
+        if room > 0 && vector::room(self.memory, &to)? > 0 {
+            let filled = Filled::Cell { offset: header };
+            let spot = vector::reserve(&mut self.layout, to, filled, When::Success)?.0;
+            self.layout.point(Place::Cell(header + IFC_BUF), spot);
+        }
+        let cell = vec![Segment { addr, len: 4 }];
+        self.layout.output(Spot::Image(header), cell, Filled::Whole, When::Success);
+        Ok(())
+    }
+
+    /// A `struct ifreq` with a request for the state or the driver of a link. Other requests are not forwarded.
+    pub(super) fn ethtool(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
+        let request = read_bytes(self.memory, addr, IFREQ_BYTES)?;
+        let data = read_u64(self.memory, addr.wrapping_add(IFR_DATA.into()))?;
+        let len = match read_u32(self.memory, data)? {
+            ETHTOOL_GSET => 44,
+            ETHTOOL_GDRVINFO => 196,
+            ETHTOOL_GLINK => 8,
+            // Three masks follow. A first call without them asks for their length.
+            ETHTOOL_GLINKSETTINGS => {
+                let words = read_bytes(self.memory, data.wrapping_add(MASK_WORDS), 1)?[0].cast_signed();
+                48 + 3 * 4 * u64::try_from(words).unwrap_or(0)
+            }
+            _ => return Err(GatherError::NotForwarded),
+        };
+        let to = vec![Segment { addr: data, len }];
+        if vector::room(self.memory, &to)? < len {
+            return Err(Fault { addr: data }.into());
+        }
+        let header = self.layout.put(&request)?;
+        let spot = Spot::Image(self.layout.put(&read_bytes(self.memory, data, to_usize(len)?)?)?);
+        self.point(i, Spot::Image(header));
+        self.layout.point(Place::Cell(header + IFR_DATA), spot);
+        self.layout.output(spot, to, Filled::Whole, When::Success);
+        Ok(())
+    }
+}
+
+// Offsets and sizes of linux/if.h and linux/ethtool.h.
+const IFC_BUF: u32 = 8;
+const IFR_DATA: u32 = 16;
+const IFREQ_BYTES: usize = 40;
+const MASK_WORDS: u64 = 15;
+
+const ETHTOOL_GSET: u32 = 0x1;
+const ETHTOOL_GDRVINFO: u32 = 0x3;
+const ETHTOOL_GLINK: u32 = 0xa;
+const ETHTOOL_GLINKSETTINGS: u32 = 0x4c;

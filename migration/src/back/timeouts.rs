@@ -1,0 +1,131 @@
+//! Ends the waits of a program that has come home at their original [deadlines](crate::process::deadline).
+//!
+//! The warden ends with the return, so this runs in a process of its own. It attaches to a thread only for the moment of its
+//! deadline: the program can be debugged or migrated meanwhile.
+
+use std::num::ParseIntError;
+use std::str::FromStr;
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
+
+use crate::leave::waits::Call;
+use crate::process::deadline::{Deadline, is_interruption};
+use crate::process::landing::without_leak;
+use crate::process::tracee::{Running, TraceError, Waiter};
+use crate::procfs;
+use crate::sys::Errno;
+use crate::sys::ptrace::{NO_CALL, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Registers};
+use crate::sys::wait::Event;
+use crate::travel::image::ProcessImage;
+
+/// The hidden verb of that process, whose arguments are [`TimedWait`]s.
+pub const VERB: &str = "end-waits";
+
+/// A thread whose call has a tag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimedWait {
+    pid: u32,
+    tid: u32,
+    deadline: Deadline,
+}
+
+/// Tags the calls that the threads of a process are about to make again, if they would otherwise end noticeably late.
+pub fn tag_calls(image: &mut ProcessImage) -> Vec<TimedWait> {
+    let mut waits = Vec::new();
+    for thread in &mut image.threads {
+        let Some(deadline) = thread.deadline else { continue };
+        let registers = &mut thread.registers;
+        // With another code the call has not begun, or the kernel keeps its deadline.
+        let starts_again =
+            [RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER].contains(&registers.rax.cast_signed());
+        let waited = Duration::from_millis(deadline.timeout_ms).saturating_sub(deadline.left());
+        if starts_again && registers.orig_rax == deadline.nr && waited >= NOTICEABLE {
+            registers.orig_rax = deadline.tag();
+            waits.push(TimedWait { pid: image.pid, tid: thread.tid, deadline });
+        }
+    }
+    waits
+}
+
+/// Returns when each of the calls has ended, by itself or at its deadline.
+///
+/// # Errors
+/// When this process cannot wait for tracees.
+pub fn end_in_time(waits: &[TimedWait]) -> Result<(), Errno> {
+    let (waiter, began) = (Waiter::new()?, Instant::now());
+    let mut open: Vec<_> = waits.iter().map(|wait| (*wait, None)).collect();
+    loop {
+        open.retain_mut(|(wait, sleeps)| wait.poll(sleeps, &waiter));
+        let Some(next) = open.iter().map(|(wait, _)| wait.deadline.left()).min() else { return Ok(()) };
+        thread::sleep(next.min(began.elapsed()).clamp(POLL_MIN, POLL_MAX));
+    }
+}
+
+impl TimedWait {
+    /// Returns whether the call may still be waiting. `sleeps` is the thread's count when it was first seen in the call: a thread that
+    /// has run since is left alone, because attaching would disturb its next call.
+    fn poll(&self, sleeps: &mut Option<u64>, waiter: &Waiter) -> bool {
+        let TimedWait { pid, tid, deadline } = *self;
+        let Some(count) = procfs::sleeps(pid, tid) else { return false };
+        let Ok(state) = procfs::state(&format!("{pid}/task/{tid}")) else { return false };
+        if sleeps.is_none() && matches!(state, 'R' | 'D') {
+            // It is still on its way into the call, or computes. After a whole timeout the kernel has ended the call.
+            return !Deadline { at_ms: deadline.at_ms + deadline.timeout_ms, ..deadline }.left().is_zero();
+        }
+        let is_in_call = state == 'S' && Call::of(pid, tid).is_some_and(|call| call.nr == deadline.nr);
+        if !is_in_call || *sleeps.get_or_insert(count) != count {
+            return false;
+        }
+        if !deadline.left().is_zero() {
+            return true;
+        }
+        if let Err(error) = self.end(waiter) {
+            tracing::debug!(tid, %error, "a call keeps its restarted timeout");
+        }
+        false
+    }
+
+    fn end(&self, waiter: &Waiter) -> Result<(), TraceError> {
+        let task = Running::seize(self.tid, 0)?;
+        task.interrupt()?;
+        let (task, event) = waiter.next(task)?;
+        let registers = task.registers()?;
+        if registers.orig_rax == self.deadline.tag() && is_interruption(registers.rax.cast_signed()) {
+            let rax = self.deadline.result.cast_unsigned();
+            task.set_registers(&Registers { rax, orig_rax: NO_CALL, ..registers })?;
+        } else {
+            task.set_registers(&without_leak(registers))?;
+        }
+        task.detach(if let Event::Signal(number) = event { number } else { 0 })
+    }
+}
+
+impl fmt::Display for TimedWait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Deadline { nr, at_ms, timeout_ms, result } = self.deadline;
+        write!(f, "{}:{}:{nr}:{at_ms}:{timeout_ms}:{result}", self.pid, self.tid)
+    }
+}
+
+impl FromStr for TimedWait {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<TimedWait, ParseIntError> {
+        let mut fields = text.splitn(6, ':');
+        let mut next = || fields.next().unwrap_or_default();
+        let (pid, tid) = (next().parse()?, next().parse()?);
+        let deadline = Deadline {
+            nr: next().parse()?,
+            at_ms: next().parse()?,
+            timeout_ms: next().parse()?,
+            result: next().parse()?,
+        };
+        Ok(TimedWait { pid, tid, deadline })
+    }
+}
+
+/// A call that has waited less ends late by that much, which saves a process for each return of an event loop.
+const NOTICEABLE: Duration = Duration::from_millis(250);
+
+const POLL_MIN: Duration = Duration::from_millis(2);
+const POLL_MAX: Duration = Duration::from_secs(1);

@@ -1,0 +1,24 @@
+//! Names a call that brings a program home, together with the argument that is the cause.
+
+use super::{beyond, commands, name, row};
+
+/// For example `ioctl with SIOCETHTOOL`. It is the name alone if no argument decides where the call runs.
+#[must_use]
+pub fn describe(nr: u32, args: &[u64; 6]) -> String {
+    argument(nr, args).map_or_else(|| name(nr).to_owned(), |argument| format!("{} with {argument}", name(nr)))
+}
+
+fn argument(nr: u32, args: &[u64; 6]) -> Option<String> {
+    if let Some(commands) = row(nr).and_then(commands::of) {
+        return Some(commands.name(args));
+    }
+    let int = |i: usize| args[i] & u64::from(u32::MAX);
+    match i64::from(nr) {
+        libc::SYS_setsockopt => Some(format!("level {}, option {}", int(1), int(2))),
+        libc::SYS_recvmsg => Some(format!("descriptor {}, flags {:#x}", int(0), int(2))),
+        libc::SYS_recvfrom => Some(format!("descriptor {}, a buffer of {} bytes", int(0), args[2])),
+        libc::SYS_mbind => Some(format!("mode {}, flags {:#x}", int(2), int(5))),
+        libc::SYS_process_vm_readv | libc::SYS_process_vm_writev => Some(format!("pid {}", int(0))),
+        _ => beyond::argument(nr, args).map(str::to_owned),
+    }
+}
