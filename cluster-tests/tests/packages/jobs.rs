@@ -261,7 +261,7 @@ pub(crate) const MAPPED_FILE: &[&str] =
 
 const SQLITE: &str = include_str!("sqlite.sh");
 
-const RING: &str = r#"cat > ring.c <<'END'
+pub(crate) const RING: &str = r#"cat > ring.c <<'END'
 #include <mpi.h>
 #include <stdio.h>
 #include <stdlib.h>

@@ -7,6 +7,7 @@
 
 mod jobs;
 mod servers;
+mod started_away;
 
 use std::process::ExitCode;
 use std::thread;
@@ -42,6 +43,11 @@ fn main() -> ExitCode {
     let all = jobs::ALL.iter().chain(servers::ALL).filter(|job| is_full() || SHORT.contains(&job.name));
     let tests = all.fold(Tests::new(), |tests, job| {
         tests.on_with(job.needs, Ground::Namespaces, job.name, move |ground| do_as_natively(ground, job))
+    });
+    let tests = started_away::ALL.iter().filter(|_| is_full()).fold(tests, |tests, job| {
+        tests.on_with(job.needs, Ground::Namespaces, job.name, move |ground| {
+            started_away::stays_away(ground, job)
+        })
     });
     tests.run()
 }
@@ -91,19 +97,24 @@ type Order = Result<(), String>;
 
 /// Runs a job to its end, and says what became of each order to move.
 fn play(lab: &Lab, job: &Job, chance: Option<(Chance, usize)>) -> ((i32, String), Vec<Order>) {
-    let home = lab.node(1);
-    let amount = std::env::var("HOMING_AMOUNT").unwrap_or_else(|_| "1".to_owned());
-    let script = |script: &str| {
-        let script = format!("mkdir -p /tmp/job && cd /tmp/job || exit 99\nexport {VARIABLES}\n{script}");
-        home.exec(&Program::new("bash").args(&["-c", &script]).env("N", &amount)).unwrap()
-    };
-    let prepared = script(&format!("rm -rf /tmp/job/* && {{ true; {}\n}} > /tmp/job.log 2>&1", job.prepare));
-    let prepared = prepared.finish(limit()).unwrap();
-    assert_eq!(prepared.code, 0, "{}", String::from_utf8_lossy(&home.read_file("/tmp/job.log").unwrap()));
-    let mut running = script(job.run);
+    prepare(lab, job);
+    let mut running = start(lab, job.run);
     let orders = chance.map_or_else(Vec::new, |chance| order(lab, job, &mut running, chance));
     let finished = running.finish(limit()).unwrap();
     ((finished.code, finished.text()), orders)
+}
+
+fn prepare(lab: &Lab, job: &Job) {
+    let prepared =
+        start(lab, &format!("rm -rf /tmp/job/* && {{ true; {}\n}} > /tmp/job.log 2>&1", job.prepare));
+    let log = || lab.node(1).read_file("/tmp/job.log").unwrap();
+    assert_eq!(prepared.finish(limit()).unwrap().code, 0, "{}", String::from_utf8_lossy(&log()));
+}
+
+fn start(lab: &Lab, script: &str) -> Running {
+    let amount = std::env::var("HOMING_AMOUNT").unwrap_or_else(|_| "1".to_owned());
+    let script = format!("mkdir -p /tmp/job && cd /tmp/job || exit 99\nexport {VARIABLES}\n{script}");
+    lab.node(1).exec(&Program::new("bash").args(&["-c", &script]).env("N", &amount)).unwrap()
 }
 
 fn order(lab: &Lab, job: &Job, running: &mut Running, (mut chance, count): (Chance, usize)) -> Vec<Order> {

@@ -1,0 +1,78 @@
+//! Programs that are started while their shell is away, so that all they do at start-up happens at a guest. None may come home.
+
+use std::io::Write;
+
+use cluster_tests::lab::{Ground, Lab, Program};
+use cluster_tests::support::{PATIENCE, cluster, homecomings, migrate};
+
+use super::jobs::RING;
+use super::{Job, VARIABLES, limit, prepare};
+
+pub(crate) const ALL: &[Job] = &[
+    Job::new(
+        "started_away_numpy_scipy_pandas",
+        &["python3", "f2py3"],
+        r#"python3 -c '
+import numpy, pandas, scipy.linalg
+a = numpy.arange(90000.0).reshape(300, 300) % 7 + numpy.eye(300)
+print((a @ a).sum(), round(scipy.linalg.norm(a), 6), pandas.DataFrame(a).describe().shape)'"#,
+    ),
+    Job {
+        prepare: r#"cat > sum.py <<'END'
+import dask.array, dask.distributed
+if __name__ == "__main__":
+    with dask.distributed.Client(n_workers=2, threads_per_worker=1, dashboard_address=None):
+        print(dask.array.ones((500, 500), chunks=100).sum().compute())
+END"#,
+        ..Job::new("started_away_dask", &["python3", "dask"], "python3 sum.py")
+    },
+    Job {
+        prepare: RING,
+        ..Job::new(
+            "started_away_mpirun_over_tcp",
+            &["mpirun", "mpicc"],
+            "PMIX_MCA_gds=hash mpirun --oversubscribe --mca shmem mmap --mca rtc ^hwloc \
+                --mca btl tcp,self --mca btl_tcp_if_include lo -n 2 ./ring 1",
+        )
+    },
+    Job {
+        prepare: r#"cat > A.java <<'END'
+import java.net.NetworkInterface;
+public class A {
+  public static void main(String[] args) throws Exception {
+    for (NetworkInterface one : java.util.Collections.list(NetworkInterface.getNetworkInterfaces()))
+      System.out.println(one + " " + one.getMTU() + " " + one.isUp() + " " + one.getInterfaceAddresses()); } }
+END
+javac A.java"#,
+        ..Job::new(
+            "started_away_lists_of_interfaces",
+            &["java", "javac", "ip", "ifconfig", "python3"],
+            r"
+set -e -o pipefail
+java -XX:-UsePerfData A; ip -brief address; ifconfig -a | grep -v packets
+python3 -c 'import psutil, socket; print(socket.if_nameindex(), psutil.net_if_addrs(), psutil.net_if_stats())'",
+        )
+    },
+];
+
+pub(crate) fn stays_away(ground: Ground, job: &Job) {
+    let lab = cluster(ground, 2);
+    prepare(&lab, job);
+    let native = run(&lab, job, false);
+    assert!(!native.is_empty(), "natively it has written nothing");
+    assert_eq!(run(&lab, job, true), native);
+    assert_eq!(homecomings(&lab), [""; 0]);
+}
+
+fn run(lab: &Lab, job: &Job, is_away: bool) -> String {
+    let script = format!("cd /tmp/job && export {VARIABLES} && echo && read || exit 99\n{}", job.run);
+    let mut running = lab.node(1).exec(&Program::new("bash").args(&["-c", &script])).unwrap();
+    running.wait_for_output(PATIENCE, |output| !output.is_empty()).unwrap();
+    if is_away {
+        migrate(lab, running.pid(), "n2");
+    }
+    writeln!(running.stdin().unwrap()).unwrap();
+    let finished = running.finish(limit()).unwrap();
+    assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.errors));
+    finished.text().trim().to_owned()
+}
