@@ -51,6 +51,14 @@ fn retries(desk: &Desk) {
     assert_eq!(String::from_utf8_lossy(&logs.output), all);
     assert!(String::from_utf8_lossy(&logs.errors).contains("tried again: attempt 2"), "{logs:?}");
     assert_eq!(desk.done(&format!("logs --last {}", jobs[1])), "attempt 2");
+
+    // An attempt that finds a file from before the job was submitted does not continue it.
+    desk.write(
+        "stale",
+        "echo attempt $HOMING_ATTEMPT; [ $HOMING_ATTEMPT = 1 ] || { touch -d yesterday stale.log; false; }",
+    );
+    assert_eq!(desk.wait(&desk.submit("--cpus 0 --retries 1 --stdout stale.log -- sh stale")), 0);
+    assert_eq!(desk.file("stale.log"), "attempt 1\n");
 }
 
 fn one_file_by_two_names(desk: &Desk) {

@@ -89,7 +89,7 @@ fn prepare(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
     // From here on with the owner's rights alone.
     let dir = Path::new(OsStr::from_bytes(&launch.setting.dir));
     std::env::set_current_dir(dir).map_err(failed(&format!("cannot enter {}", dir.display())))?;
-    streams::redirect(&launch.setting, launch.attempt, &out, &err)?;
+    streams::redirect(&launch, &out, &err)?;
     Ok(launch)
 }
 

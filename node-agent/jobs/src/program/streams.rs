@@ -2,18 +2,21 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Seek, SeekFrom};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
-use cluster::queue::Setting;
 use machine::exit::{ExitCode, Failure};
 use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 
+use crate::launch::Launch;
+
 /// Replaces descriptors 0 to 2. `out` and `err` are the pipes for the output that goes to no file.
-pub(super) fn redirect(setting: &Setting, attempt: u32, out: &OwnedFd, err: &OwnedFd) -> Result<(), Failure> {
+pub(super) fn redirect(launch: &Launch, out: &OwnedFd, err: &OwnedFd) -> Result<(), Failure> {
+    let setting = &launch.setting;
     let failed = |error: rustix::io::Errno| {
         Failure::new(ExitCode::NotStarted, "cannot set its standard streams", io::Error::from(error))
     };
@@ -23,25 +26,35 @@ pub(super) fn redirect(setting: &Setting, attempt: u32, out: &OwnedFd, err: &Own
     let input = File::open(stdin).map_err(|error| cannot("read", stdin, &error))?;
     dup2_stdin(&input).map_err(failed)?;
     let stdout =
-        setting.stdout.as_deref().map(|path| open_output(as_path(path), attempt, &input)).transpose()?;
+        setting.stdout.as_deref().map(|path| open_output(as_path(path), launch, &input)).transpose()?;
     stdout.iter().try_for_each(dup2_stdout).map_err(failed)?;
     let Some(path) = setting.stderr.as_deref().map(as_path) else { return Ok(()) };
     // Two opens of one file would have an offset each, and overwrite each other.
     let stderr = match stdout.filter(|stdout| leads_to(path, stdout)) {
         Some(stdout) => stdout,
-        None => open_output(path, attempt, &input)?,
+        None => open_output(path, launch, &input)?,
     };
     dup2_stderr(stderr).map_err(failed)
 }
 
-/// Opens an output file. The first attempt truncates it, and later attempts append to it.
-fn open_output(path: &Path, attempt: u32, input: &File) -> Result<File, Failure> {
+/// Opens an output file. The first attempt that gets this far truncates it, and later attempts continue at its end.
+fn open_output(path: &Path, launch: &Launch, input: &File) -> Result<File, Failure> {
     if leads_to(path, input) && path.is_file() {
         return Err(cannot("write", path, &"it is also the job's standard input, which would be lost"));
     }
-    let opened =
-        File::options().write(true).create(true).truncate(attempt == 0).append(attempt > 0).open(path);
-    opened.map_err(|error| cannot("write", path, &error))
+    let submitted = UNIX_EPOCH + Duration::from_millis(launch.submitted_unix_ms);
+    let is_of_this_job =
+        |file: fs::Metadata| file.is_file() && file.modified().is_ok_and(|at| at >= submitted);
+    let continues = launch.attempt > 0 && fs::metadata(path).is_ok_and(is_of_this_job);
+    let open = || -> io::Result<File> {
+        let mut file = File::options().write(true).create(true).truncate(!continues).open(path)?;
+        // Not `O_APPEND`, with which a program could not seek back to rewrite a header.
+        if continues {
+            file.seek(SeekFrom::End(0))?;
+        }
+        Ok(file)
+    };
+    open().map_err(|error| cannot("write", path, &error))
 }
 
 fn leads_to(path: &Path, file: &File) -> bool {

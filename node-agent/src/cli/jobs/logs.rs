@@ -51,6 +51,7 @@ async fn show(
     follow: bool,
 ) -> Result<(), Failure> {
     let (mut attempt, last) = attempts.into_inner();
+    let mut missing = None;
     loop {
         let names_file = attempt == last;
         let readers = Stream::ALL.map(|stream| Reader { names_file, ..Reader::new(row, stream, offset) });
@@ -60,13 +61,13 @@ async fn show(
                 if attempt >= last && !last_attempt(agent, row).await.is_ok_and(|last| attempt < last) {
                     return Err(failure);
                 }
-                warn(common, &failure);
+                missing.replace(failure).inspect(|earlier| warn(common, earlier));
                 true
             }
             shown => shown?,
         };
         if attempt >= last && !(follow && is_tried_again) {
-            return Ok(());
+            return missing.map_or(Ok(()), Err);
         }
         (attempt, offset) = (attempt + 1, 0);
         talk(common, &format!("{} is tried again: attempt {attempt}", row.id));
