@@ -32,15 +32,19 @@ pub(crate) fn for_every_user() {
         assert_eq!(connected.count(), 3, "ready before {node} is connected: {view}");
     }
 
-    let mut server =
-        homing(&ground.run_dir(), &["port", "serve", "greet", "--", "echo", "hello"]).spawn().unwrap();
-    let name = format!("n1/uid{USER}/greet");
-    let answers = eventually(|| {
-        homing(&run_dir("n2"), &["port", "call", &name]).output().unwrap().stdout == b"hello\n"
-    });
-    server.kill().unwrap();
-    server.wait().unwrap();
-    assert!(answers);
+    for (home, at_home, at_client) in
+        [("n1", ground.run_dir(), run_dir("n2")), ("n2", run_dir("n2"), run_dir("n3"))]
+    {
+        let mut server =
+            homing(&at_home, &["port", "serve", "greet", "--", "echo", "hello"]).spawn().unwrap();
+        let name = format!("{home}/uid{USER}/greet");
+        let answers = eventually(|| {
+            homing(&at_client, &["port", "call", &name]).output().unwrap().stdout == b"hello\n"
+        });
+        server.kill().unwrap();
+        server.wait().unwrap();
+        assert!(answers, "{name}");
+    }
     let log = fs::metadata(ground.run_dir().join("dev/n2/agent.log")).unwrap();
     assert_eq!(log.permissions().mode() & 0o077, 0, "the log is root's alone");
 

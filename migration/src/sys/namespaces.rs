@@ -123,6 +123,15 @@ pub fn mount(kind: &str, at: &Path, options: &str) -> Result<(), NamespaceError>
     raw_mount(Path::new(kind), at, Some(kind), libc::MS_NOSUID, options)
 }
 
+/// Like [`mount`] for a tmpfs on which no program can be executed and no device opened.
+///
+/// # Errors
+/// [`NamespaceError::Mount`].
+pub fn mount_data_tmpfs(at: &Path, options: &str) -> Result<(), NamespaceError> {
+    let flags = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
+    raw_mount(Path::new("tmpfs"), at, Some("tmpfs"), flags, options)
+}
+
 /// Makes the tree at `from`, with all mounts below it, appear at `at` too.
 ///
 /// # Errors

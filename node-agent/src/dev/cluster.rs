@@ -65,7 +65,7 @@ impl Cluster {
                 args: std::iter::once(program.to_string_lossy().into_owned())
                     .chain(agents::arguments(&places.node(&name), &places.node(&name).agent_socket(), cpus))
                     .collect(),
-                env: Vec::new(),
+                env: vec![(ports::registrar::NO_MOUNTS_VARIABLE.into(), "1".into())],
                 log: places.agent_log(&name),
             };
             let spec = NodeSpec {

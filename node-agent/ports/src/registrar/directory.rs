@@ -32,7 +32,12 @@ pub(super) fn prepare(root: &Path, node: &str) -> io::Result<()> {
         symlink(node, root.join(HOME))?;
     }
     let users: Vec<u32> = proc::user_names().into_keys().filter(|uid| is_person(*uid) || *uid == 0).collect();
-    users.iter().try_for_each(|&uid| make_for_user(&home.join(of_user(uid)), uid))?;
+    // Users without a tmpfs of their own can fill the shared one, which must not take the ports from everybody.
+    let has_directory = |uid: &u32| {
+        let made = make_for_user(&home.join(of_user(*uid)), *uid);
+        made.inspect_err(|error| tracing::warn!(%error, "user {uid} has no directory of ports")).is_ok()
+    };
+    let users: Vec<u32> = users.into_iter().filter(has_directory).collect();
     mounts::limit_users(&home, mounts::subdirectories(&home));
     users.iter().try_for_each(|&uid| link_user(root, uid))
 }

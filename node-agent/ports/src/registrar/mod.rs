@@ -30,7 +30,7 @@ mod scan;
 mod supervisor;
 pub(crate) mod tree;
 
-pub use mounts::unmount_all;
+pub use mounts::{NO_MOUNTS_VARIABLE, unmount_all};
 pub use quota::{Excess, check_limits};
 
 /// The agent's hold on it.

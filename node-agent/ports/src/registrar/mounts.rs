@@ -47,8 +47,12 @@ fn mount_all(directories: impl IntoIterator<Item = PathBuf>, limits: &str) {
 }
 
 fn mount(path: &Path, limits: &str) -> io::Result<()> {
-    // A mount would hide the sockets that were made under an agent of an older version.
-    if is_mount_point(path) || fs::read_dir(path)?.next().is_some() {
+    if is_mount_point(path) || std::env::var_os(NO_MOUNTS_VARIABLE).is_some() {
+        return Ok(());
+    }
+    if fs::read_dir(path)?.next().is_some() {
+        // A mount would hide the sockets that were made under an agent of an older version.
+        tracing::warn!("the size of {} is not limited until an agent finds it empty", path.display());
         return Ok(());
     }
     let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt"));
@@ -57,7 +61,7 @@ fn mount(path: &Path, limits: &str) -> io::Result<()> {
     }
     let directory = path.metadata()?;
     let (uid, gid, mode) = (directory.uid(), directory.gid(), directory.mode() & 0o7777);
-    namespaces::mount("tmpfs", path, &format!("{limits},uid={uid},gid={gid},mode={mode:o}"))
+    namespaces::mount_data_tmpfs(path, &format!("{limits},uid={uid},gid={gid},mode={mode:o}"))
         .map_err(|error| io::Error::other(machine::exit::chain(&error)))
 }
 
@@ -70,6 +74,9 @@ fn is_mount_point(path: &Path) -> bool {
     let device = |path: &Path| path.metadata().map(|directory| directory.dev()).ok();
     device(path) != path.parent().and_then(device)
 }
+
+/// Set for the agents of `homing dev` that have their own mount namespace, but users outside it.
+pub const NO_MOUNTS_VARIABLE: &str = "HOMING_DEV_NO_MOUNTS";
 
 /// Sockets need no blocks; these are for the lock and PID files that servers put beside them.
 const USER_LIMITS: &str = "size=4m,nr_inodes=2048";

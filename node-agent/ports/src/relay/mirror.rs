@@ -1,12 +1,12 @@
 //! A socket of this node that stands for a port of another home, and forwards its clients.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::pin::pin;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use migration::sys::readiness;
 use migration::sys::untrusted::Untrusted;
@@ -82,14 +82,16 @@ impl Mirror {
     }
 
     async fn accept_all(self: &Rc<Mirror>, kind: Kind) {
-        let mut refused = HashSet::new();
+        let mut stalls = HashMap::new();
         loop {
             let accepted = self.socket.async_io(Interest::READABLE, |socket| {
-                Ok(Untrusted::new(accept_with(socket, SocketFlags::CLOEXEC)?))
+                // Once the backlog is empty, nobody has been kept waiting.
+                let accepted = accept_with(socket, SocketFlags::CLOEXEC).inspect_err(|_| stalls.clear());
+                Ok(Untrusted::new(accepted?))
             });
             match accepted.await {
                 Ok(connection) => {
-                    let queued = self.enqueue(connection, kind, &mut refused).await;
+                    let queued = self.enqueue(connection, kind, &mut stalls).await;
                     queued.unwrap_or_else(|error| self.relay.complain(&self.name, &error));
                 }
                 Err(error) => {
@@ -103,33 +105,35 @@ impl Mirror {
     /// A client may have sent its data and gone already, so a connection that was accepted must not be dropped. While its
     /// user's queue is full this does not return: the backlog fills, and `connect` blocks as it does at a slow server.
     ///
-    /// `refused` are the users who have kept others waiting in that way for too long.
+    /// `stalls` has, for each user, the time for which that has held up the present backlog.
     async fn enqueue(
         self: &Rc<Mirror>,
         connection: Untrusted,
         kind: Kind,
-        refused: &mut HashSet<u32>,
+        stalls: &mut HashMap<u32, Duration>,
     ) -> io::Result<()> {
         let client = Party::behind(&connection, &self.relay.settings.node_name)?;
         let (uid, places) = (client.user.uid, &self.relay.tickets.places);
         let queued = match places.try_take(uid, Pool::Queued) {
             Ok(queued) => queued,
-            Err(full) if refused.contains(&uid) && self.could_serve_others() => return Err(full),
             Err(full) => {
                 let mut queued = pin!(places.take(uid, Pool::Queued));
+                let stalled = stalls.entry(uid).or_default();
                 loop {
-                    match timeout(STALL_MAX, &mut queued).await {
-                        Ok(queued) => break queued?,
-                        Err(_) if self.could_serve_others() => {
-                            refused.insert(uid);
-                            return Err(full);
-                        }
-                        Err(_) => {}
+                    if *stalled >= STALL_MAX && self.could_serve_others() {
+                        return Err(full);
+                    }
+                    let since = Instant::now();
+                    let taken = timeout(STALL_CHECK, &mut queued).await;
+                    if self.could_serve_others() {
+                        *stalled += since.elapsed();
+                    }
+                    if let Ok(queued) = taken {
+                        break queued?;
                     }
                 }
             }
         };
-        refused.remove(&uid);
         let mirror = Rc::clone(self);
         spawn_local(async move {
             let forwarded = mirror.forward(connection, kind, client, queued).await;
@@ -197,5 +201,6 @@ impl Mirror {
 
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How long a user who frees no place may keep other users from a port.
+/// How long, in total, a user without a free place may keep other users from a port.
 const STALL_MAX: Duration = Duration::from_secs(10);
+const STALL_CHECK: Duration = Duration::from_millis(250);
