@@ -110,7 +110,7 @@ def answer_late(name):
 
 
 def ask_late(name):
-    """Sends from sockets that are closed at once, and then from as many as may wait for a reply."""
+    """Sends from sockets that are closed at once, and then from as many as may wait for a reply, which stays unread."""
     def send(request):
         end = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         end.bind("")
@@ -120,7 +120,8 @@ def ask_late(name):
 
     for _ in range(100):
         send(b"note").close()
-    print(sum(end.recv(9) == b"ok" for end in [send(b"ask") for _ in range(WAITING)]))
+    ends = [send(b"ask") for _ in range(WAITING)]
+    print(sum(end.recv(9, socket.MSG_PEEK) == b"ok" for end in ends))
 
 
 globals()[sys.argv[1]](*sys.argv[2:])

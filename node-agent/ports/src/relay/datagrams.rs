@@ -15,6 +15,7 @@ use migration::sys::messages::{Received, receive};
 use migration::sys::untrusted::Untrusted;
 use rustix::io::Errno;
 use rustix::net::SocketAddrUnix;
+use rustix::net::sockopt::set_socket_send_buffer_size_force;
 use tokio::io::Interest;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
@@ -48,6 +49,8 @@ struct Session {
 struct Sessions(HashMap<Sender, Weak<Session>>);
 
 pub(super) async fn serve(mirror: &Rc<Mirror>) {
+    // Replies count towards this one buffer until their clients read them. Without the privilege it keeps its size.
+    let _ = set_socket_send_buffer_size_force(&mirror.socket, UNREAD_REPLY_BYTES);
     let mut sessions = Sessions::default();
     let read = |socket: &Untrusted| {
         with_buffer(|buffer| {
@@ -199,6 +202,9 @@ const SESSIONS_UNCHECKED: usize = 256;
 
 /// That check lists all sockets of the node, so it is made only after so many new sessions.
 const CHECK_EVERY: usize = 64;
+
+/// The default buffer holds fewer than 300 short replies.
+const UNREAD_REPLY_BYTES: usize = 4 << 20;
 
 const IDLE_MAX: Duration = Duration::from_secs(600);
 const FULL_PAUSE: Duration = Duration::from_millis(2);
