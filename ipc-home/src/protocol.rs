@@ -93,6 +93,15 @@ pub enum FromBody {
         /// The thread's number for it.
         seq: u64,
     },
+    /// Unmap files or shared memory that the body no longer has. For homes that name the capability.
+    Unmap {
+        /// The thread's number for it.
+        seq: u64,
+        /// First byte.
+        start: u64,
+        /// One past the last byte.
+        end: u64,
+    },
 }
 
 impl FromBody {
@@ -102,6 +111,7 @@ impl FromBody {
         match self {
             FromBody::Call { seq, .. }
             | FromBody::MapFile { seq, .. }
+            | FromBody::Unmap { seq, .. }
             | FromBody::Birth { seq, .. }
             | FromBody::Exec { seq, .. } => Some(*seq),
             FromBody::Attach { .. }

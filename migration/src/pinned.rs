@@ -52,6 +52,16 @@ impl Pinned {
             && self.metadata().is_ok_and(|file| file.is_file())
     }
 
+    /// Whether it is on NFS or SMB. These refuse a lease with EAGAIN whenever the server has not delegated the file, whether or
+    /// not it has writers.
+    #[must_use]
+    pub fn is_on_file_server(&self) -> bool {
+        const CIFS_MAGIC: i64 = 0xff53_4d42;
+        const SMB2_MAGIC: i64 = 0xfe53_4d42;
+        fstatfs(&self.0)
+            .is_ok_and(|system| matches!(system.f_type, libc::NFS_SUPER_MAGIC | CIFS_MAGIC | SMB2_MAGIC))
+    }
+
     /// Its name as `/proc/PID/maps` shows it.
     ///
     /// # Errors

@@ -49,7 +49,7 @@ javac A.java"#,
             &["java", "javac", "ip", "ifconfig", "python3"],
             r"
 set -e -o pipefail
-java -XX:-UsePerfData A; ip -brief address; ifconfig -a | grep -v packets
+java A; ip -brief address; ifconfig -a | grep -v packets
 python3 -c 'import psutil, socket; print(socket.if_nameindex(), psutil.net_if_addrs(), psutil.net_if_stats())'",
         )
     },

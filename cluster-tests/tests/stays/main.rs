@@ -7,6 +7,7 @@ mod confined;
 mod crowd;
 mod homeward;
 mod hostile;
+mod openers;
 mod plain;
 mod read_only;
 mod refused;
@@ -40,6 +41,14 @@ fn main() -> ExitCode {
         .on_each_ground("who_shares_memory_moves_together", shared::together)
         .on(Ground::Namespaces, "memory_is_shared_where_it_is_made", shared::made_away)
         .on(Ground::Namespaces, "who_opens_shared_memory_at_home_gets_what_is_in_it", shared::wanted_at_home)
+        .on(Ground::Namespaces, "openers_of_other_users_do_not_hang", openers::other_users)
+        .on(
+            Ground::Namespaces,
+            "openers_that_change_their_own_file_are_noticed",
+            openers::changed_by_its_owner,
+        )
+        .on(Ground::Namespaces, "openers_in_two_families_both_come_home", openers::two_families)
+        .on(Ground::Namespaces, "openers_do_not_bring_a_confined_program_home", openers::confined)
         .on(Ground::Namespaces, "read_only_memory_cannot_be_made_writable", read_only::mprotect)
         .on(Ground::Namespaces, "read_only_memory_is_not_taken_from_a_guest", read_only::changed_by_the_guest)
         .on(

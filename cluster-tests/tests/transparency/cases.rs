@@ -43,6 +43,17 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("write_through_a_later_descriptor", ComesHome("a mapped file that others write")),
     ("write_by_a_child_behind_a_mapping", ComesHome("mmap of a shared writable file")),
     ("shared_mapping_of_a_file_without_writers", Moves),
+    // mappings.c
+    ("file_is_free_after_munmap", Moves),
+    ("lease_ends_with_its_process", Moves),
+    ("threads_reuse_the_addresses_of_files", Moves),
+    ("writer_at_home_that_does_not_block", ComesHome("a mapped file that others write")),
+    ("own_writer_that_does_not_block", ComesHome("a mapped file that others write")),
+    ("large_read_only_file_in_memory", Moves),
+    ("large_file_in_memory_that_is_written_later", ComesHome("a mapped file that others write")),
+    ("counters_of_a_java_machine", Moves),
+    ("errors_of_mmap", Moves),
+    ("sealed_memory_stays_read_only", Moves),
     // memory.c
     ("file_that_others_write", ComesHome("a mapped file that others write")),
     ("own_memory_as_a_file", ComesHome("/proc/self/mem")),

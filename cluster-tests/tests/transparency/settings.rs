@@ -18,6 +18,34 @@ pub(crate) fn private_file() {
     compare(&lab, "private_file_mapped_away", Course::ComesHome(reason));
 }
 
+/// The file system plays NFS with `root_squash`.
+pub(crate) fn squashed_root() {
+    let lab = lab();
+    let server = lab
+        .node(1)
+        .exec(&Program::new(PROGRAM).args(&["serve_with_squashed_root"]).user(User::Root))
+        .unwrap();
+    server.wait_for_output(PATIENCE, |output| output == b"mounted\n").unwrap();
+    compare(&lab, "private_file_that_is_read_everywhere", Course::Moves);
+}
+
+/// Away from home both headers send the library to the daemon's socket, and `mmap` fails with ENODEV.
+pub(crate) fn name_caches() {
+    let lab = lab();
+    let daemon =
+        lab.node(1).exec(&Program::new(PROGRAM).args(&["serve_name_caches"]).user(User::Root)).unwrap();
+    daemon.wait_for_output(PATIENCE, |output| output == b"serving\n").unwrap();
+    let away = "station\nstatus 2, collecting 1, running 0, errno 19\n";
+    let expected = format!("{away}{away}station\nstatus 1, collecting 0, running 1, errno 0");
+    assert_eq!(play(&lab, "look_into_name_caches", |pid, to| migrate(&lab, pid, to)), (0, expected));
+}
+
+pub(crate) fn large_file() {
+    let lab = lab();
+    restart(&lab, 2..=2, &["--guest-memory", "16M"], &[]);
+    compare(&lab, "scan_of_a_large_file", Course::ComesHome("mapped files that its guest has no memory for"));
+}
+
 /// The setting belongs to the PID namespace of a node. Kernels before 6.3 do not have it.
 pub(crate) fn memfd_noexec() {
     let lab = lab();

@@ -48,11 +48,14 @@ pub(super) fn may_cut_a_record(pid: u32, request: &Request) -> bool {
 
 /// The descriptor that a call has made for a file that was there before, such as a pipe by the name `/dev/stdout`.
 pub(super) fn opened(pid: u32, nr: u32, result: i64) -> Option<Descriptor> {
-    let opens = matches!(
+    i32::try_from(result).ok().filter(|fd| opens(nr) && *fd >= 0).map(|fd| Descriptor { pid, fd })
+}
+
+pub(super) fn opens(nr: u32) -> bool {
+    matches!(
         i64::from(nr),
         libc::SYS_open | libc::SYS_openat | libc::SYS_openat2 | libc::SYS_creat | libc::SYS_pidfd_getfd
-    );
-    i32::try_from(result).ok().filter(|fd| opens && *fd >= 0).map(|fd| Descriptor { pid, fd })
+    )
 }
 
 /// The descriptors whose file content a call can read, change or hand to another process. Its image is at `slot`.

@@ -71,6 +71,7 @@ impl Deputy {
                 Ok(thread.park(task))
             }
             Work::MapFile { seq, args } => self.map_file(thread, task, seq, args),
+            Work::Unmap { seq, range } => self.unmap(thread, task, seq, range),
             Work::Birth { seq, flags, .. } if self.is_out_of_slots(thread.pid, flags) => {
                 tracing::warn!(pid = thread.pid, "a thread was refused: too many are in the process");
                 self.answer(thread, tid, seq, -i64::from(libc::EAGAIN), FileClass::Other, Bytes::new());
@@ -160,7 +161,7 @@ impl Deputy {
         self.run(thread, task, executed, args, call)
     }
 
-    fn run(
+    pub(super) fn run(
         &mut self,
         thread: &mut Thread,
         task: Stopped,
@@ -197,6 +198,12 @@ impl Deputy {
 
     /// Sends the result and what the kernel wrote.
     pub(super) fn finish(&mut self, thread: &mut Thread, tid: u32, call: Call, result: i64) {
+        if call.unshares_file {
+            self.release_unmapped_files();
+        }
+        if self.has_met_lease(thread.pid, call.nr, result) {
+            return self.come_home(thread, tid, call.seq);
+        }
         if call.shares_file && result >= 0 {
             self.effects.push_back(Effect::Mapped { pid: thread.pid });
         }

@@ -4,20 +4,35 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
 
+use migration::pinned::Pinned;
 use migration::procfs;
 use migration::travel::pages::Run;
+
+use super::leases::{Leases, identity};
+use super::name_caches::NameCache;
+
+const ATTEMPTS_MAX: u32 = 100;
 
 /// Reads pages of the files that a deputy has mapped at these addresses. What lies behind the end of a file is zero.
 ///
 /// # Errors
 /// When the deputy has no file there, or the file cannot be read; `PermissionDenied` for a process that is not traced
 /// by this one: a guest must not read what others at home have mapped.
-pub fn read(pid: u32, pages: Run) -> io::Result<Vec<u8>> {
+pub fn read(pid: u32, pages: Run, leases: &Leases) -> io::Result<Vec<u8>> {
     let tracer = procfs::status_value(&pid.to_string(), "TracerPid")?;
     if !Path::new("/proc/self/task").join(tracer).exists() {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
+    // Another thread's `mmap` or `munmap` can split a mapping between listing and opening it.
+    let mut attempts = (0..ATTEMPTS_MAX).map(|_| read_mapped(pid, pages, leases));
+    let is_final =
+        |read: &io::Result<_>| !read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+    attempts.find(is_final).unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))
+}
+
+fn read_mapped(pid: u32, pages: Run, leases: &Leases) -> io::Result<Vec<u8>> {
     let (start, end) = (pages.start, pages.end());
     let mut data = vec![0; pages.bytes()];
     for map in procfs::maps(pid)?.iter().filter(|map| map.inode != 0) {
@@ -25,9 +40,22 @@ pub fn read(pid: u32, pages: Run) -> io::Result<Vec<u8>> {
         if from >= to {
             continue;
         }
-        let file = File::open(format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end))?;
-        let part = &mut data[index(from - start)..index(to - start)];
-        read_until_end(&file, part, map.offset + (from - map.start))?;
+        let inode = Pinned::mapping(pid, map.start..map.end)?;
+        let seen = inode.metadata()?;
+        let (part, offset) =
+            (&mut data[index(from - start)..index(to - start)], map.offset + (from - map.start));
+        match leases.file(identity(&seen)).map_or_else(|| inode.open(false).map(Arc::new), Ok) {
+            Ok(file) => read_until_end(&file, part, offset)?,
+            // As on NFS with `root_squash`. A page fault reads with the rights of the process that opened the file.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                let in_file = index(seen.len().saturating_sub(offset)).min(part.len());
+                File::open(format!("/proc/{pid}/mem"))?.read_exact_at(&mut part[..in_file], from)?;
+            }
+            Err(error) => return Err(error),
+        }
+        if let Some(cache) = NameCache::at(&map.name).filter(|_| map.shared && offset == 0) {
+            cache.disable(part);
+        }
     }
     Ok(data)
 }
@@ -71,9 +99,9 @@ mod tests {
             std::thread::yield_now();
         };
         let first = Run { start: program.start, pages: 1 };
-        let of_a_stranger = read(pid, first);
+        let of_a_stranger = read(pid, first, &Leases::default());
         let _traced = Running::seize(pid, 0).unwrap();
-        let of_the_family = read(pid, first);
+        let of_the_family = read(pid, first, &Leases::default());
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(of_a_stranger.unwrap_err().kind(), io::ErrorKind::PermissionDenied);

@@ -1,106 +1,202 @@
-//! Keeps whoever opens shared memory by its name waiting, but for this warden.
+//! Makes processes that open certain files wait, with fanotify permission events. The warden itself never waits.
 //!
-//! That takes a thread that does nothing else: the warden's other threads open such memory, too, and would wait for themselves.
+//! This takes a thread that does nothing else: the warden's other threads open these files too and would wait for themselves, and
+//! deadlines must hold however busy those are.
 
-use std::io::{PipeReader, PipeWriter, Write, pipe};
-use std::mem;
+use std::fs::File;
+use std::io::{self, PipeReader, PipeWriter, pipe};
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::{fs::File, io, thread};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
 
+use migration::procfs;
 use migration::sys::openings::{self, Opening};
-use rustix::event::{PollFd, PollFlags, poll};
-use rustix::io::ioctl_fionbio;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// For as long as it is there; then all who wait go on.
+/// How long a process of another user waits for a family to come home.
+const OTHER_USERS_WAIT: Duration = Duration::from_secs(5);
+
+/// Decides who waits. It runs in the guard's thread, and must not open a watched file.
+pub(super) trait Rule: Send + 'static {
+    /// How long a process of the family's own user waits; `None` for as long as it takes.
+    const OWN_WAIT: Option<Duration>;
+
+    /// Whether this process has to wait.
+    fn holds(&mut self, opening: &Opening) -> bool;
+
+    /// Notifies the warden that a process has begun to wait.
+    fn notify(&mut self);
+
+    /// A process has waited until its deadline and is about to go on.
+    fn give_up(&mut self, opening: &Opening);
+}
+
+/// Dropping it lets all waiting processes go on.
 #[derive(Debug)]
 pub(super) struct Guard {
-    group: Arc<OwnedFd>,
-    others: Arc<Mutex<Vec<Opening>>>,
-    /// Readable when there are others.
-    news: OwnedFd,
+    state: Arc<State>,
     /// The thread ends when this is closed.
     _end: PipeWriter,
 }
 
+#[derive(Debug)]
+struct State {
+    group: OwnedFd,
+    queue: Mutex<Queue>,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    /// With their deadlines.
+    waiting: Vec<(Opening, Option<Instant>)>,
+    /// A deadline has passed. Other users do not wait any more, since each of their calls would take as long.
+    is_overdue: bool,
+}
+
 impl Guard {
-    /// Begins, with nothing to guard yet.
+    /// Starts a guard without files for a family of this user.
     ///
     /// # Errors
     /// The kernel's; EPERM where this process is not root of the machine.
-    pub(super) fn begin() -> io::Result<Guard> {
-        let group = Arc::new(openings::group()?);
-        let ((news, tell), (end, held)) = (pipe()?, pipe()?);
-        ioctl_fionbio(&news, true)?;
-        let others = Arc::new(Mutex::new(Vec::new()));
-        let (guarded, to) = (Arc::clone(&group), Arc::clone(&others));
-        thread::Builder::new().name("openings".to_owned()).spawn(move || serve(&guarded, &end, &to, tell))?;
-        Ok(Guard { group, others, news: news.into(), _end: held })
+    pub(super) fn begin(user: u32, rule: impl Rule) -> io::Result<Guard> {
+        let state = Arc::new(State { group: openings::group()?, queue: Mutex::default() });
+        let (end, held) = pipe()?;
+        let served = Arc::clone(&state);
+        thread::Builder::new().name("openings".to_owned()).spawn(move || served.serve(&end, user, rule))?;
+        Ok(Guard { state, _end: held })
     }
 
-    /// From here on whoever opens this file waits.
+    /// Applies the rule to every later `open` of this file.
     ///
     /// # Errors
     /// The kernel's.
     pub(super) fn watch(&self, file: &File) -> io::Result<()> {
-        Ok(openings::watch(self.group.as_fd(), file.as_fd())?)
+        Ok(openings::watch(self.state.group.as_fd(), file.as_fd())?)
     }
 
-    /// Readable when somebody has begun to wait.
-    pub(super) fn news(&self) -> &OwnedFd {
-        &self.news
+    /// Stops watching a file.
+    pub(super) fn unwatch(&self, file: &File) {
+        // It fails only for a file that is not watched.
+        let _ = openings::unwatch(self.state.group.as_fd(), file.as_fd());
     }
 
-    /// Those who have begun to wait since this was asked.
-    pub(super) fn waiting(&self) -> Vec<Opening> {
-        mem::take(&mut *self.others.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Lets some of the waiting processes go on.
+    pub(super) fn release(&self, may_go_on: impl Fn(&Opening) -> bool) {
+        let mut queue = self.state.queue();
+        for (opening, _) in queue.waiting.extract_if(.., |(opening, _)| may_go_on(opening)) {
+            self.state.allow(&opening);
+        }
     }
 
-    /// Lets one go on.
-    pub(super) fn allow(&self, opening: &Opening) {
-        // One that has ended needs no answer.
-        let _ = openings::allow(self.group.as_fd(), opening);
+    /// Whether a process waits, or has waited in vain.
+    pub(super) fn is_wanted(&self) -> bool {
+        let queue = self.state.queue();
+        queue.is_overdue || !queue.waiting.is_empty()
     }
 }
 
-fn serve(group: &OwnedFd, end: &PipeReader, others: &Mutex<Vec<Opening>>, mut tell: PipeWriter) {
-    loop {
-        let mut polled = [PollFd::new(group, PollFlags::IN), PollFd::new(end, PollFlags::IN)];
-        let failed = poll(&mut polled, None).is_err_and(|error| error != rustix::io::Errno::INTR);
-        if failed || !polled[1].revents().is_empty() {
-            return;
-        }
-        while let Ok(Some(opening)) = openings::next(group.as_fd()) {
-            if opening.pid == std::process::id() {
-                let _ = openings::allow(group.as_fd(), &opening);
-                continue;
-            }
-            others.lock().unwrap_or_else(PoisonError::into_inner).push(opening);
-            if tell.write_all(&[0]).is_err() {
+impl State {
+    fn serve(&self, end: &PipeReader, user: u32, mut rule: impl Rule) {
+        loop {
+            let rest = self.expire(&mut rule).and_then(|rest| Timespec::try_from(rest).ok());
+            let mut polled = [PollFd::new(&self.group, PollFlags::IN), PollFd::new(end, PollFlags::IN)];
+            let failed =
+                poll(&mut polled, rest.as_ref()).is_err_and(|error| error != rustix::io::Errno::INTR);
+            if failed || !polled[1].revents().is_empty() {
                 return;
+            }
+            // One event for each turn, so that a flood of them delays no deadline.
+            if let Ok(Some(opening)) = openings::next(self.group.as_fd()) {
+                self.admit(opening, user, &mut rule);
             }
         }
     }
+
+    fn admit<R: Rule>(&self, opening: Opening, user: u32, rule: &mut R) {
+        if opening.pid == std::process::id() || !rule.holds(&opening) {
+            return self.allow(&opening);
+        }
+        let is_own = user_of(opening.pid).is_ok_and(|opener| opener == user);
+        let mut queue = self.queue();
+        let others_wait = if queue.is_overdue { Duration::ZERO } else { OTHER_USERS_WAIT };
+        let wait = if is_own { R::OWN_WAIT } else { Some(others_wait) };
+        queue.waiting.push((opening, wait.map(|wait| Instant::now() + wait)));
+        drop(queue);
+        rule.notify();
+    }
+
+    /// Lets the processes go on whose deadline has passed, and returns the time until the next deadline.
+    fn expire(&self, rule: &mut impl Rule) -> Option<Duration> {
+        let (mut queue, now) = (self.queue(), Instant::now());
+        let overdue: Vec<_> =
+            queue.waiting.extract_if(.., |(_, deadline)| deadline.is_some_and(|due| due <= now)).collect();
+        if !overdue.is_empty() && !std::mem::replace(&mut queue.is_overdue, true) {
+            tracing::warn!("the family has not come home in time: others open its files without waiting");
+        }
+        let next = queue.waiting.iter().filter_map(|(_, deadline)| *deadline).min();
+        drop(queue);
+        for (opening, _) in overdue {
+            rule.give_up(&opening);
+            self.allow(&opening);
+        }
+        next.map(|due| due - now)
+    }
+
+    fn allow(&self, opening: &Opening) {
+        // A process that has ended needs no answer.
+        let _ = openings::allow(self.group.as_fd(), opening);
+    }
+
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The real user of a process.
+pub(super) fn user_of(pid: u32) -> io::Result<u32> {
+    let uids = procfs::status_value(&pid.to_string(), "Uid")?;
+    let real = uids.split_whitespace().next().and_then(|uid| uid.parse().ok());
+    real.ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 #[cfg(test)]
 mod tests {
     use std::process::{Command, Stdio};
+    use std::sync::mpsc;
 
     use super::*;
 
+    struct Everybody(mpsc::Sender<()>);
+
+    impl Rule for Everybody {
+        const OWN_WAIT: Option<Duration> = None;
+
+        fn holds(&mut self, _: &Opening) -> bool {
+            true
+        }
+
+        fn notify(&mut self) {
+            self.0.send(()).unwrap();
+        }
+
+        fn give_up(&mut self, _: &Opening) {}
+    }
+
     #[test]
     fn others_wait_and_this_process_does_not() {
-        let Ok(guard) = Guard::begin() else { return println!("this needs root of the machine") };
+        let (notify, notified) = mpsc::channel();
+        let Ok(guard) = Guard::begin(0, Everybody(notify)) else {
+            return println!("this needs root of the machine");
+        };
         let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
         guard.watch(file.as_file()).unwrap();
         File::open(file.path()).unwrap();
         let mut other = Command::new("cat").arg(file.path()).stdout(Stdio::null()).spawn().unwrap();
-        poll(&mut [PollFd::new(guard.news(), PollFlags::IN)], None).unwrap();
-        let waiting = guard.waiting();
-        assert_eq!(waiting.iter().map(|opening| opening.pid).collect::<Vec<_>>(), [other.id()]);
-        assert!(other.try_wait().unwrap().is_none());
-        drop((guard, waiting));
+        notified.recv().unwrap();
+        guard.release(|opening| opening.pid != other.id());
+        assert!(guard.is_wanted() && other.try_wait().unwrap().is_none());
+        drop(guard);
         assert!(other.wait().unwrap().success());
     }
 }

@@ -1,59 +1,81 @@
-//! Files that the family has mapped with `MAP_SHARED`. A guest has only copies of their pages, so they must not change while the
-//! family is away.
+//! Files that the family has mapped with `MAP_SHARED`. A guest has only copies of their pages, so the family has to come home when
+//! one of them changes.
 //!
-//! A read lease makes any process that opens such a file for writing wait, deputies included, and signals the warden. Where there
-//! is no lease to rely on, the family's own calls are checked instead.
+//! The warden is root, but holds a lease only where the user could take one: on the user's own files ([`leased`]). All other files
+//! are [`polled`], and the family's own calls on them are checked.
 
-use std::collections::HashMap;
+mod leased;
+mod polled;
+
+use std::collections::HashSet;
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::sync::Arc;
 
 use migration::pinned::Pinned;
 use migration::procfs::{self, MapLine};
-use migration::sys::lease;
+use migration::sys::{Errno, lease, signal};
 use migration::travel::layout::is_published_only;
 use migration::travel::shared;
 
 use super::descriptors::is_open_for_writing;
+use super::guard::user_of;
+use super::name_caches::NameCache;
+use leased::Leased;
+use polled::Polled;
 
-/// The mapped files by device and inode. Dropping this releases the leases.
+/// Device and inode.
+pub(super) type FileId = (u64, u64);
+
+/// The mapped files of a family. The warden gets SIGIO when [`Leases::is_wanted`] may have become true. Dropping this releases
+/// the leases.
 #[derive(Debug, Default)]
 pub struct Leases {
-    files: HashMap<(u64, u64), Held>,
-    /// Some file has no lease, or its lease is being broken and will expire.
+    leased: Leased,
+    polled: Polled,
+    /// The family may be able to write a file that has no lease, or whose lease is being broken and will expire.
     is_incomplete: bool,
 }
 
-/// Keeps the lease, or else the inode number, for as long as it exists.
-#[derive(Debug)]
-enum Held {
-    Leased { _file: File },
-    Unleased { _inode: Pinned },
-}
-
 impl Leases {
-    /// Leases every file of which a process has a shared mapping.
+    /// The name of a file that is open for writing and of which a process has a shared mapping, if there is one.
+    ///
+    /// # Errors
+    /// When the process is gone.
+    pub fn find_written(pid: u32) -> io::Result<Option<String>> {
+        let is_written = |map: &MapLine| {
+            let file = Pinned::mapping(pid, map.start..map.end).and_then(|inode| open_to_lease(&inode));
+            file.is_ok_and(|file| file.is_some_and(has_writers))
+        };
+        Ok(shared_files(pid)?.find(is_written).map(|map| map.name))
+    }
+
+    /// Keeps every file of which a process has a shared mapping.
     ///
     /// # Errors
     /// The outer one when the process is gone. The inner one names a file that is open for writing.
     pub fn keep(&mut self, pid: u32) -> io::Result<Result<(), String>> {
-        let is_file = |map: &MapLine| map.inode != 0 && shared::at_home(pid, map).is_none();
-        let is_read = |map: &MapLine| map.shared && is_file(map) && !is_published_only(&map.name);
-        let mut mapped = procfs::maps(pid)?.into_iter().filter(is_read);
-        let written = mapped.find(|map| !self.take(Pinned::mapping(pid, map.start..map.end)));
+        let written =
+            shared_files(pid)?.find(|map| !self.take(pid, Pinned::mapping(pid, map.start..map.end)));
         Ok(written.map_or(Ok(()), |map| Err(map.name)))
     }
 
-    /// Leases the file that a process is about to map. Returns false if it can change unnoticed.
+    /// Keeps the file that a process is about to map. Returns false if it can change unnoticed.
     pub(super) fn keep_descriptor(&mut self, pid: u32, fd: u64) -> bool {
-        !is_open_for_writing(pid, fd) && self.take(Pinned::descriptor(pid, fd))
+        !is_open_for_writing(pid, fd) && self.take(pid, Pinned::descriptor(pid, fd))
     }
 
-    /// Records that a writer waits. The kernel lets it go on after `lease-break-time` even if the family is still away.
+    /// Whether a writer waits for one of the files, or has changed one.
+    #[must_use]
+    pub fn is_wanted(&self) -> bool {
+        self.leased.is_wanted() || self.polled.has_changed()
+    }
+
+    /// Records that a writer waits, which may go on while the family is still away.
     pub fn note_break(&mut self) {
-        self.is_incomplete = !self.files.is_empty();
+        self.is_incomplete = true;
     }
 
     /// Whether calls have to be checked with [`Leases::is_written_through`].
@@ -64,44 +86,97 @@ impl Leases {
     /// Whether this descriptor can write one of the files.
     pub(super) fn is_written_through(&self, pid: u32, fd: u64) -> bool {
         let file = fs::metadata(format!("/proc/{pid}/fd/{fd}"));
-        file.is_ok_and(|file| self.files.contains_key(&identity(&file))) && is_open_for_writing(pid, fd)
+        file.is_ok_and(|file| self.contains(identity(&file))) && is_open_for_writing(pid, fd)
     }
 
-    /// Returns false if the file is open for writing, or if this process has no descriptor left to hold it.
-    fn take(&mut self, inode: io::Result<Pinned>) -> bool {
-        match inode.and_then(|inode| self.hold(inode)) {
+    pub(super) fn is_empty(&self) -> bool {
+        self.leased.is_empty() && self.polled.is_empty()
+    }
+
+    pub(super) fn contains(&self, id: FileId) -> bool {
+        self.leased.file(id).is_some() || self.polled.contains(id)
+    }
+
+    /// The open file, if it has a lease.
+    pub(super) fn file(&self, id: FileId) -> Option<Arc<File>> {
+        self.leased.file(id)
+    }
+
+    /// Releases all files but these.
+    pub(super) fn retain(&mut self, mapped: &HashSet<FileId>) {
+        self.leased.retain(|id| mapped.contains(&id));
+        self.polled.retain(|id| mapped.contains(&id));
+    }
+
+    /// Keeps a file for the user of this process. Returns false if it is open for writing, or if the warden has no descriptor or
+    /// thread left to hold it.
+    pub(super) fn take(&mut self, pid: u32, inode: io::Result<Pinned>) -> bool {
+        match inode.and_then(|inode| self.hold(pid, inode)) {
             Ok(()) => true,
-            // Otherwise it is unmapped or closed by now, or root may not read it and no page of it reaches a guest.
+            // Otherwise it is unmapped or closed by now, or root may not see it and no page of it reaches a guest.
             Err(error) => !matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EMFILE | libc::ENFILE)),
         }
     }
 
-    fn hold(&mut self, inode: Pinned) -> io::Result<()> {
+    fn hold(&mut self, pid: u32, inode: Pinned) -> io::Result<()> {
         let seen = inode.metadata()?;
         let has_content = seen.is_file() || seen.file_type().is_block_device();
-        if !has_content || self.files.contains_key(&identity(&seen)) {
+        if !has_content || self.contains(identity(&seen)) {
             return Ok(());
         }
-        let leased = if seen.is_file() { leased(inode.open(false)?)? } else { None };
-        self.is_incomplete |= leased.is_none();
-        let held = leased.map_or(Held::Unleased { _inode: inode }, |file| Held::Leased { _file: file });
-        self.files.insert(identity(&seen), held);
-        Ok(())
-    }
-}
-
-/// The file with a lease on it; `None` if its file system has no leases, or this process lacks `CAP_LEASE`.
-fn leased(file: File) -> io::Result<Option<File>> {
-    match lease::take(file.as_fd()) {
-        Ok(()) => Ok(Some(file)),
-        Err(errno) if errno.0 == libc::EAGAIN => Err(io::Error::from_raw_os_error(errno.0)),
-        Err(errno) => {
-            tracing::debug!(%errno, "a mapped file cannot be leased");
-            Ok(None)
+        let user = user_of(pid)?;
+        let is_written = match open_to_lease(&inode)? {
+            Some(file) if may_lease(user, &seen) => match self.leased.add(user, identity(&seen), file) {
+                Ok(()) => return Ok(()),
+                Err(errno) => errno == Errno(libc::EAGAIN),
+            },
+            file => file.is_some_and(has_writers),
+        };
+        if is_written {
+            return Err(io::Error::from_raw_os_error(libc::EAGAIN));
         }
+        // The group's bits are the upper limit of an ACL too.
+        self.is_incomplete |= may_lease(user, &seen) || seen.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0;
+        self.polled.add(inode, &seen)
     }
 }
 
-fn identity(file: &Metadata) -> (u64, u64) {
+/// Whether the kernel would let this user take a lease on the file.
+pub(super) fn may_lease(user: u32, file: &Metadata) -> bool {
+    user == 0 || user == file.uid()
+}
+
+pub(super) fn identity(file: &Metadata) -> FileId {
     (file.dev(), file.ino())
+}
+
+/// The shared mappings of a process that must follow their files.
+fn shared_files(pid: u32) -> io::Result<impl Iterator<Item = MapLine>> {
+    let is_exempt = |name: &str| is_published_only(name) || NameCache::at(name).is_some();
+    let is_file = move |map: &MapLine| map.inode != 0 && shared::at_home(pid, map).is_none();
+    Ok(procfs::maps(pid)?.into_iter().filter(move |map| map.shared && is_file(map) && !is_exempt(&map.name)))
+}
+
+/// Opens a file, unless a lease on it is impossible or says nothing about writers.
+fn open_to_lease(inode: &Pinned) -> io::Result<Option<File>> {
+    if !inode.metadata()?.is_file() || inode.is_on_file_server() {
+        return Ok(None);
+    }
+    match inode.open(false) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(None),
+        opened => opened.map(Some),
+    }
+}
+
+/// Whether a file is open for writing. The kernel reveals that only by refusing a lease, so one is held between two system calls.
+fn has_writers(file: File) -> bool {
+    let taken = lease::take(file.as_fd());
+    lease::release(file.as_fd());
+    taken == Err(Errno(libc::EAGAIN))
+}
+
+/// Raises the signal that the kernel sends when a lease is being broken.
+fn notify_warden() {
+    // A process can always signal itself.
+    let _ = signal::kill(std::process::id(), libc::SIGIO);
 }

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 
+use migration::pinned::Pinned;
+use migration::travel::layout::is_published_only;
 use migration::travel::pages::{PAGE, PAGE_BYTES};
 use migration::travel::shared;
 
+use super::name_caches::NameCache;
 use super::{Deputy, descriptors};
 use crate::protocol::SharedPart;
 use crate::syscall::marshal::Placed;
@@ -20,6 +23,15 @@ pub(super) enum Mapped {
     Shared(SharedPart),
     /// Memory that strangers have, too, or with too much in it: the family has to come for it.
     AtHome,
+}
+
+/// A shared mapping that a deputy has just made.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Mapping<'a> {
+    pub(super) family: &'a [u32],
+    pub(super) pid: u32,
+    pub(super) address: u64,
+    pub(super) is_confined: bool,
 }
 
 /// How an `mmap` of a body is served.
@@ -36,7 +48,8 @@ pub(super) enum Mapper {
 impl Deputy {
     /// Decides who maps a file. This leases the file before the body can see a page of it.
     pub(super) fn mapper(&mut self, pid: u32, &[_, length, _, flags, fd, _]: &[u64; 6]) -> Mapper {
-        if flags & ANONYMOUS != 0 {
+        // Without a length the call fails, with the errno that the kernel chooses.
+        if flags & ANONYMOUS != 0 || length == 0 {
             return Mapper::Deputy;
         }
         // The kernel takes the descriptor as an int.
@@ -46,7 +59,14 @@ impl Deputy {
             let is_stale = !self.is_confined() && self.shared.has_files() && self.shared.is_open_as(pid, fd);
             return if is_stale { Mapper::Program } else { Mapper::Deputy };
         }
-        if self.terms.supplements && shared::is_descriptor(pid, fd) || self.leases.keep_descriptor(pid, fd) {
+        let name = Pinned::descriptor(pid, fd).and_then(|file| file.name()).unwrap_or_default();
+        if NameCache::at(&name).is_some() {
+            return Mapper::Refused;
+        }
+        let is_memory = self.terms.supplements
+            && shared::is_descriptor(pid, fd)
+            && !self.leases.is_written_through(pid, fd);
+        if is_memory || is_published_only(&name) || self.leases.keep_descriptor(pid, fd) {
             return Mapper::Deputy;
         }
         // The protection does not matter: `write` and `mprotect` can change a file behind a read-only mapping.
@@ -72,6 +92,11 @@ impl Deputy {
             && descriptors::used_for_content(nr, placed, slot).into_iter().any(conflicts)
     }
 
+    /// Whether an `open` with `O_NONBLOCK` may have failed for a warden's lease. Made again at home, it waits instead.
+    pub(super) fn has_met_lease(&self, pid: u32, nr: u32, result: i64) -> bool {
+        result == -i64::from(libc::EAGAIN) && descriptors::opens(nr) && self.can_come_home(pid)
+    }
+
     /// What a deputy has mapped at this address for its body.
     pub(super) fn mapped(&mut self, pid: u32, address: i64) -> Mapped {
         if !self.terms.supplements {
@@ -79,7 +104,13 @@ impl Deputy {
             return Mapped::File;
         }
         let family: Vec<u32> = self.pids().collect();
-        let mapped = self.shared.mapped(&family, pid, address.cast_unsigned(), self.terms);
+        let mapping = Mapping {
+            family: &family,
+            pid,
+            address: address.cast_unsigned(),
+            is_confined: self.is_confined(),
+        };
+        let mapped = self.shared.mapped(mapping, self.terms, &mut self.leases);
         mapped.unwrap_or_else(|error| {
             tracing::warn!(pid, %error, "shared memory cannot be had away from home");
             Mapped::AtHome

@@ -29,6 +29,7 @@ mod guard;
 mod halt;
 mod leases;
 mod mapped;
+mod name_caches;
 mod proc_files;
 mod release;
 mod restart;
@@ -39,11 +40,12 @@ mod slots;
 mod split;
 mod state;
 mod turn;
+mod unmapped;
 mod work;
 
 pub use doze::DOZE_AFTER;
 pub use leases::Leases;
-pub use shared::SharedMemory;
+pub use shared::{SharedMemory, Unprotected};
 pub use state::{Effect, Home, Shadow};
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
@@ -264,6 +266,7 @@ impl Deputy {
             FromBody::Interrupt { seq } if !thread.is_at(seq) => return,
             FromBody::Settle { seq } | FromBody::Interrupt { seq } => return self.settle(tid, seq),
             FromBody::MapFile { seq, args } => thread.add(Work::MapFile { seq, args }),
+            FromBody::Unmap { seq, start, end } => thread.add(Work::Unmap { seq, range: start..end }),
             FromBody::Birth { seq, flags, exit_signal } => {
                 thread.add(Work::Birth { seq, flags, exit_signal });
             }

@@ -8,35 +8,34 @@
 //! write it through a mapping; otherwise it keeps the content at home and discards the copy that comes back.
 
 mod lifetime;
+mod openers;
 
-use std::collections::{BTreeMap, HashMap};
+pub use openers::Unprotected;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
 use std::thread::{self, JoinHandle};
 
 use migration::leave::sharers;
 use migration::procfs::{self, MapLine};
-use migration::sys::openings::Opening;
 use migration::travel::image::{Backing, Layout, Vma};
 use migration::travel::pages::PAGE;
 use migration::travel::shared;
 
-use super::guard::Guard;
-use super::mapped::{Mapped, content};
+use super::leases::{FileId, Leases, identity};
+use super::mapped::{Mapped, Mapping, content};
 use crate::guest::Terms;
 use crate::protocol::SharedPart;
+use openers::Openers;
 
 /// All of it, by its number.
 #[derive(Debug, Default)]
 pub struct SharedMemory {
     memories: HashMap<u64, Memory>,
     /// For those with a name.
-    guard: Option<Guard>,
-    /// Who waits until the family is home.
-    waiting: Vec<Opening>,
+    openers: Option<Openers>,
     /// It takes the kernel 0.1 ms for a mebibyte.
     freeing: Option<JoinHandle<()>>,
     /// What was kept when the guest last gave some back, by [`SharedMemory::weight`].
@@ -52,6 +51,8 @@ struct Memory {
     bytes: u64,
     /// It can be open as a file, too.
     is_file: bool,
+    /// Processes that open it wait.
+    is_guarded: bool,
     /// What was in it when it was first mapped away from home. That answer may come late, or never, so each has it.
     first_content: BTreeMap<u64, Vec<u8>>,
 }
@@ -69,7 +70,7 @@ impl SharedMemory {
         self.memories.values().any(|memory| memory.is_file)
     }
 
-    /// Takes hold of what a process has mapped that stands still.
+    /// Takes hold of what a process has mapped that stands still. [`SharedMemory::protect_all`] must follow.
     ///
     /// # Errors
     /// The kernel's.
@@ -104,27 +105,19 @@ impl SharedMemory {
             (memory.file, memory.is_writable) = (file, is_writable);
             return Ok(());
         }
-        let seen = file.metadata()?;
-        if seen.nlink() > 0 {
-            self.watch(&file).map_err(|error| {
-                io::Error::other(format!(
-                    "its shared memory has a name, and nobody tells who opens it: {error}"
-                ))
-            })?;
-        }
-        let (bytes, is_file) = (seen.len(), shared::has_file(map));
-        self.memories
-            .insert(number, Memory { file, is_writable, bytes, is_file, first_content: BTreeMap::new() });
+        let (bytes, is_file) = (file.metadata()?.len(), shared::has_file(map));
+        let memory =
+            Memory { file, is_writable, bytes, is_file, is_guarded: false, first_content: BTreeMap::new() };
+        self.memories.insert(number, memory);
         Ok(())
     }
 
     /// Classifies the mapping that a deputy has made for its body. Only a guest that fills memory once is sent its content again.
     pub(super) fn mapped(
         &mut self,
-        family: &[u32],
-        pid: u32,
-        address: u64,
+        Mapping { family, pid, address, is_confined }: Mapping<'_>,
         terms: Terms,
+        leases: &mut Leases,
     ) -> io::Result<Mapped> {
         let maps = procfs::maps(pid)?;
         let Some(map) = maps.into_iter().find(|map| map.start == address) else { return Ok(Mapped::File) };
@@ -136,6 +129,12 @@ impl SharedMemory {
         }
         let is_known = self.memories.contains_key(&memory);
         self.hold(memory, pid, &map, writes)?;
+        if let Err(reason) = self.protect(memory, pid, leases, is_confined) {
+            if !is_known {
+                self.memories.remove(&memory);
+            }
+            return Err(io::Error::other(reason));
+        }
         let Some(Memory { file, bytes, is_file, first_content, .. }) = self.memories.get_mut(&memory) else {
             return Ok(Mapped::AtHome);
         };
@@ -156,10 +155,17 @@ impl SharedMemory {
                 Ok(Mapped::Shared(part))
             }
             _ => {
+                // What nobody can write need not be shared: its pages are fetched when they are touched.
+                let is_read_only = !writes && leases.contains(identity(&file.metadata()?));
                 self.memories.remove(&memory);
-                Ok(Mapped::AtHome)
+                Ok(if is_read_only { Mapped::File } else { Mapped::AtHome })
             }
         }
+    }
+
+    pub(super) fn files(&self) -> io::Result<HashSet<FileId>> {
+        let files = self.memories.values().filter(|memory| memory.is_file);
+        files.map(|memory| Ok(identity(&memory.file.metadata()?))).collect()
     }
 
     /// Whether this descriptor refers to some of it.
@@ -228,30 +234,6 @@ impl SharedMemory {
     fn settle(&mut self) {
         // Nothing may come home into what is being freed.
         self.freeing.take().map(JoinHandle::join);
-    }
-
-    fn watch(&mut self, file: &File) -> io::Result<()> {
-        let guard = match self.guard.take() {
-            Some(guard) => guard,
-            None => Guard::begin()?,
-        };
-        self.guard.insert(guard).watch(file)
-    }
-
-    /// Readable when somebody opens memory with a name; `None` if there is none.
-    #[must_use]
-    pub fn news(&self) -> Option<&OwnedFd> {
-        self.guard.as_ref().map(Guard::news)
-    }
-
-    /// Lets those have it who may. True: somebody else waits for the family to come home.
-    pub fn is_wanted(&mut self, may_have: impl Fn(u32) -> bool) -> bool {
-        let Some(guard) = &self.guard else { return false };
-        let (ours, others): (Vec<_>, Vec<_>) =
-            guard.waiting().into_iter().partition(|opening| may_have(opening.pid));
-        ours.iter().for_each(|opening| guard.allow(opening));
-        self.waiting.extend(others);
-        !self.waiting.is_empty()
     }
 }
 

@@ -1,5 +1,6 @@
 //! What a shadow thread is asked to do, and the call that it is in.
 
+use std::ops::Range;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -35,6 +36,8 @@ pub struct Call {
     pub has_expired: bool,
     /// It maps a file to see what others write.
     pub shares_file: bool,
+    /// It removes such a mapping.
+    pub unshares_file: bool,
 }
 
 impl Call {
@@ -52,6 +55,7 @@ impl Call {
             deadline: None,
             has_expired: false,
             shares_file: false,
+            unshares_file: false,
         }
     }
 
@@ -72,6 +76,7 @@ impl Call {
 pub(super) enum Work {
     Call { seq: u64, request: Request, image: Bytes, issue: Issue },
     MapFile { seq: u64, args: [u64; 6] },
+    Unmap { seq: u64, range: Range<u64> },
     Birth { seq: u64, flags: u64, exit_signal: u32 },
     Exec { seq: u64, request: Request, image: Bytes },
     Mask(u64),
@@ -87,6 +92,7 @@ impl Work {
         match self {
             Work::Call { request, .. } | Work::Exec { request, .. } => crate::syscall::name(request.nr),
             Work::MapFile { .. } => "mmap",
+            Work::Unmap { .. } => "munmap",
             Work::Birth { .. } => "clone",
             Work::Mask(_) => "a mask",
             Work::Action(..) => "an action",
@@ -100,6 +106,7 @@ impl Work {
             Work::Call { seq, request, issue, .. } => Some((*seq, request.nr, request.args[0], *issue)),
             Work::Exec { seq, request, .. } => Some((*seq, request.nr, request.args[0], Issue::First)),
             Work::MapFile { seq, args } => Some((*seq, number(libc::SYS_mmap), args[0], Issue::First)),
+            Work::Unmap { seq, range } => Some((*seq, number(libc::SYS_munmap), range.start, Issue::First)),
             Work::Birth { seq, flags, .. } => Some((*seq, number(libc::SYS_clone), *flags, Issue::First)),
             _ => None,
         }
@@ -117,6 +124,6 @@ impl Work {
     /// Whether it has an answer: such work is sent back when the family is on its way home. The rest has happened to
     /// the body already.
     pub(super) fn is_call(&self) -> bool {
-        matches!(self, Work::Call { .. } | Work::MapFile { .. } | Work::Birth { .. } | Work::Exec { .. })
+        self.call().is_some()
     }
 }

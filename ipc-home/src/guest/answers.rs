@@ -192,8 +192,9 @@ impl Guest {
         (result, tail): (i64, &[u8]),
     ) -> Standing {
         let Ok(registers) = task.registers() else { return Standing::Lost };
-        let is_made = matches!(&what, Trapped::Unborn | Trapped::Returning | Trapped::Crashing(_))
-            || matches!(&what, Trapped::Birth(birth) if birth.tid != 0);
+        let is_made =
+            matches!(&what, Trapped::Unborn | Trapped::Returning | Trapped::Crashing(_) | Trapped::Unmap(_))
+                || matches!(&what, Trapped::Birth(birth) if birth.tid != 0);
         if is_restart(result) && !is_made {
             // Home has a signal, which is here already: its handler runs first, then the call is made again.
             return running(before_call(task, &registers).and_then(|task| task.resume(Resume::Cont, 0)));
@@ -211,6 +212,13 @@ impl Guest {
             }
             Trapped::Unborn | Trapped::Returning => running(task.resume(Resume::Cont, 0)),
             Trapped::Birth(birth) => self.birth_granted(tid, task, *birth, result),
+            Trapped::Unmappable(_) if result == -i64::from(libc::EBADF) => skip(task, &registers, result),
+            Trapped::Unmappable(failure) => skip(task, &registers, failure),
+            Trapped::Unmap(mut parts) => {
+                // After a signal has crossed the request, it is sent again.
+                parts.pop_if(|_| !is_restart(result));
+                self.unmap_at_home(tid, task, parts)
+            }
             Trapped::Map { addr, length, at_exit } => {
                 self.mapped_at_home(tid, task, (addr, length, at_exit), (result, SharedPart::told(tail)))
             }

@@ -72,6 +72,7 @@ impl Guest {
         };
         match special {
             Special::Mmap => self.map_file(tid, task, &registers),
+            Special::Munmap => self.unmap(tid, task, &registers),
             Special::Clone(flags) => self.give_birth(tid, task, &registers, flags),
             Special::Exec => self.execute(tid, task, &registers),
             Special::Usage => task.resume(Resume::Syscall, 0).map_or(Standing::Lost, Standing::Counting),

@@ -31,6 +31,8 @@ pub struct Terms {
     pub supplements: bool,
     /// It lends pipes and connections to [direct ways](crate::ways).
     pub ways: bool,
+    /// Its deputies unmap what their bodies have unmapped.
+    pub unmaps: bool,
     /// A guest gives shared memory its content when that is new to it, and passes over it later.
     pub fills_once: bool,
     /// A guest can map shared memory so that `mprotect` cannot make it writable.

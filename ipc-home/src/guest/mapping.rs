@@ -25,12 +25,20 @@ use super::{Guest, running, waits};
 use crate::protocol::{FromBody, SharedPart};
 
 impl Guest {
-    /// A thread stands before an `mmap` of a file, or of memory that would tie the body to this guest.
+    /// A thread stands before an `mmap` of a file, or of memory that may replace one or would tie the body to this guest.
     pub(super) fn map_file(&mut self, tid: u32, task: Stopped, registers: &Registers) -> Standing {
         let args = registers.arguments();
         let [addr, length, protection, flags, ..] = args;
         if let Some(tie) = tie(protection, flags, self.terms.shares_memory) {
             return self.trap_at_home(tid, task, registers, tie);
+        }
+        if is_private_memory(flags) {
+            if self.parts_at_home(tid, addr, length).is_empty() {
+                return running(task.resume(Resume::Cont, 0));
+            }
+            return task
+                .resume(Resume::Syscall, 0)
+                .map_or(Standing::Lost, |task| Standing::Mapping(task, args));
         }
         if flags & FIXED != 0 && flags & FIXED_NOREPLACE != FIXED_NOREPLACE {
             // What is there now must stay if home refuses, so home goes first.
@@ -59,10 +67,20 @@ impl Guest {
         if task.set_registers(&restored).is_err() {
             return Standing::Lost;
         }
-        if registers.rax.cast_signed() < 0 {
-            return running(task.resume(Resume::Cont, 0));
+        match registers.rax.cast_signed() {
+            // An earlier home may recall the family for the descriptor alone.
+            ..0 if flags & ANONYMOUS != 0 || !self.terms.unmaps => running(task.resume(Resume::Cont, 0)),
+            failure @ ..0 => {
+                // A bad descriptor takes precedence over other errors. Without a length home maps nothing.
+                self.send_map(tid, [0, 0, 0, PRIVATE | FIXED, fd, offset]);
+                waits(task, Trapped::Unmappable(failure))
+            }
+            _ if is_private_memory(flags) => {
+                let parts = self.parts_at_home(tid, registers.rax, length);
+                self.replaced(tid, task, parts)
+            }
+            _ => self.map_at_home(tid, task, registers.rax, length, args, true),
         }
-        self.map_at_home(tid, task, registers.rax, length, args, true)
     }
 
     fn map_at_home(
@@ -74,13 +92,19 @@ impl Guest {
         args: [u64; 6],
         at_exit: bool,
     ) -> Standing {
-        let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
+        let [_, _, protection, flags, fd, offset] = args;
+        self.send_map(
+            tid,
+            [addr, length, protection, flags & !FIXED_NOREPLACE & !POPULATE | FIXED, fd, offset],
+        );
+        waits(task, Trapped::Map { addr, length, at_exit })
+    }
+
+    fn send_map(&mut self, tid: u32, args: [u64; 6]) {
+        let Some(thread) = self.threads.get_mut(&tid) else { return };
         thread.seq += 1;
         let seq = thread.seq;
-        let [_, _, protection, flags, fd, offset] = args;
-        let args = [addr, length, protection, flags & !FIXED_NOREPLACE & !POPULATE | FIXED, fd, offset];
         self.send(tid, FromBody::MapFile { seq, args }, Bytes::new());
-        waits(task, Trapped::Map { addr, length, at_exit })
     }
 
     /// Home has mapped the file (or not).
@@ -191,7 +215,7 @@ impl Guest {
         if !touches(&process.from_home) && !touches(&process.sharing) {
             return false;
         }
-        // The body unmaps by itself, so what is known may be out of date.
+        // What is known may be out of date.
         let side = process.side(self.foothold);
         if let Ok((layout, _)) = layout::read(process.outer, &side) {
             let home = layout.vmas.iter().filter(|vma| vma.backing == Backing::Home);
@@ -228,6 +252,10 @@ impl Guest {
         process.written.renew(addr..addr + length);
         watched
     }
+}
+
+fn is_private_memory(flags: u64) -> bool {
+    flags & (ANONYMOUS | SHARED) == ANONYMOUS
 }
 
 fn is_unmapped(outer: u32, range: &Range<u64>) -> bool {

@@ -157,7 +157,7 @@ impl Guest {
     pub fn serve(&mut self, pid: u32) {
         while let Some(process) = self.processes.get_mut(&pid) {
             match process.reports.next() {
-                Ok(Some(uffd::Event::Missing(addr))) => self.missing(pid, addr),
+                Ok(Some(uffd::Event::Missing(addr))) => self.faulted(pid, addr),
                 Ok(Some(uffd::Event::Fork(raw))) => process.forked_uffd = Some(uffd::adopt(raw)),
                 // Only where the kernel tracks writes by itself, and then it does not report them.
                 Ok(Some(uffd::Event::Protected(_))) => {}
@@ -175,7 +175,8 @@ impl Guest {
         let Some(process) = self.processes.get_mut(&pid) else { return };
         let page = addr & !(PAGE - 1);
         let Some(range) = process.from_home.iter().find(|range| range.contains(&page)) else {
-            tracing::error!(pid, addr, "a page is missing that nobody has");
+            // Another thread has replaced the mapping since the fault.
+            let _ = uffd::wake(process.reports.uffd(), page, PAGE);
             return;
         };
         // Around the page: what is near will be needed soon, and one round trip costs more than fifteen pages.
@@ -222,6 +223,7 @@ impl Guest {
         if let Some(process) = self.processes.get(&pid).filter(|_| end < awaited_end) {
             let _ = uffd::wake(process.reports.uffd(), end, awaited_end - end);
         }
+        self.count_fetched(pid, end - start);
         self.retry(pid, start, awaited_end);
     }
 

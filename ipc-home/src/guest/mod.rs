@@ -32,6 +32,7 @@ mod limits;
 mod mapping;
 mod masks;
 mod memory;
+mod pressure;
 mod proc_files;
 mod protection;
 mod settle;
@@ -39,6 +40,7 @@ mod signals;
 mod state;
 mod stepping;
 mod thread;
+mod unmapping;
 
 pub use effect::Effect;
 pub use homeward::Terms;
@@ -104,6 +106,7 @@ pub struct Guest {
     limits: HashMap<u32, Limits>,
     terms: Terms,
     direct: direct::Direct,
+    pressure: pressure::Pressure,
     /// Home was asked to take the family back since it began to run.
     has_asked_home: bool,
     signals: HashMap<i32, migration::sys::ptrace::SigInfo>,
@@ -137,6 +140,7 @@ impl Guest {
             limits: HashMap::new(),
             terms,
             direct: direct::Direct::new(key),
+            pressure: pressure::Pressure::default(),
             has_asked_home: false,
             signals: HashMap::new(),
         }

@@ -47,7 +47,7 @@ pub struct BodyProcess {
     pub shared: SharedMemory,
     /// Where its calls are read and answered.
     pub listener: Rc<OwnedFd>,
-    /// Ranges whose missing pages home has. The body unmaps them, and maps anonymous memory over them, without notice.
+    /// Ranges whose missing pages home has. Some may be out of date: after `mremap` over them, or if home does not unmap.
     pub from_home: Vec<Range<u64>>,
     /// Ranges of memory that others may share; some may be unmapped by now.
     pub sharing: Vec<Range<u64>>,
@@ -87,7 +87,7 @@ pub(super) enum Standing {
     Waiting(Running, Waiting),
     /// Stopped by the filter; home was asked.
     Trapped(Stopped, Trapped),
-    /// Taking addresses for a file mapping, up to the exit of its call.
+    /// Taking addresses for a file mapping, or replacing one, up to the exit of its call.
     Mapping(Running, [u64; 6]),
     /// In a `getrusage` of its own, up to the exit of that call.
     Counting(Running),
@@ -183,6 +183,10 @@ pub(super) enum Kind {
 pub(super) enum Trapped {
     /// Home has mapped the file: with the address here, and whether it was taken here before.
     Map { addr: u64, length: u64, at_exit: bool },
+    /// Home has checked the descriptor of an `mmap` that has failed here with this result.
+    Unmappable(i64),
+    /// Home has unmapped the last of these ranges; the others are still to come.
+    Unmap(Vec<Range<u64>>),
     /// Home has made the thread or process, and then its descriptor.
     Birth(Box<Birth>),
     /// Home has ended what was not born here.

@@ -130,9 +130,9 @@ pub fn gate(class: Class) -> Gate {
         Class::Special(special) => special,
     };
     match special {
-        // Shared memory and huge pages would tie the body to its guest.
+        // Shared memory and huge pages would tie the body to its guest. A fixed address may replace a file.
         Special::Mmap => {
-            let mask = MAP_ANONYMOUS | MAP_SHARED | MAP_HUGETLB;
+            let mask = MAP_ANONYMOUS | MAP_SHARED | MAP_HUGETLB | MAP_FIXED;
             Gate::Bits { arg: 3, mask, value: MAP_ANONYMOUS, equal: Trap::Allow, other: Trap::Trace }
         }
         Special::Sleep => {
@@ -142,6 +142,7 @@ pub fn gate(class: Class) -> Gate {
         Special::Usage => {
             Gate::Bits { arg: 0, mask: u32::MAX, value: CHILDREN, equal: Trap::Notify, other: Trap::Trace }
         }
+        Special::Munmap => Gate::Number(Trap::Trace),
         Special::Clock => {
             Gate::Bits { arg: 0, mask: PROCESSOR_CLOCK, value: 0, equal: Trap::Allow, other: Trap::Notify }
         }
@@ -165,6 +166,7 @@ pub fn gate(class: Class) -> Gate {
 }
 
 const MAP_SHARED: u32 = 0x1;
+const MAP_FIXED: u32 = 0x10;
 const MAP_ANONYMOUS: u32 = 0x20;
 const MAP_HUGETLB: u32 = 0x4_0000;
 const TIMER_ABSTIME: u32 = 1;

@@ -12,3 +12,16 @@ pub fn take(file: BorrowedFd<'_>) -> Result<(), Errno> {
     // SAFETY: the command takes an integer and no pointer.
     check(i64::from(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) })).map(drop)
 }
+
+/// Gives a lease back, if there is one.
+pub fn release(file: BorrowedFd<'_>) {
+    // SAFETY: the command takes an integer and no pointer.
+    unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_UNLCK) };
+}
+
+/// Whether the lease is there, and no writer has run into it.
+#[must_use]
+pub fn is_intact(file: BorrowedFd<'_>) -> bool {
+    // SAFETY: the command takes no argument.
+    unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETLEASE) == libc::F_RDLCK }
+}

@@ -1,5 +1,6 @@
 //! Whoever opens a file waits until it is allowed to: fanotify(7) with permission events.
 
+use std::fs::File;
 use std::mem;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::ptr;
@@ -12,7 +13,15 @@ pub struct Opening {
     /// The process; 0 if it is not to be seen from here.
     pub pid: u32,
     /// The file. It must stay open until the answer.
-    file: OwnedFd,
+    file: File,
+}
+
+impl Opening {
+    /// The file that the process opens.
+    #[must_use]
+    pub fn file(&self) -> &File {
+        &self.file
+    }
 }
 
 /// A group of watched files. When it is closed, all who wait go on.
@@ -33,10 +42,21 @@ pub fn group() -> Result<OwnedFd, Errno> {
 /// # Errors
 /// The kernel's.
 pub fn watch(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
+    mark(group, libc::FAN_MARK_ADD, file)
+}
+
+/// Undoes [`watch`].
+///
+/// # Errors
+/// The kernel's; ENOENT if the file is not watched.
+pub fn unwatch(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
+    mark(group, libc::FAN_MARK_REMOVE, file)
+}
+
+fn mark(group: BorrowedFd<'_>, action: u32, file: BorrowedFd<'_>) -> Result<(), Errno> {
     let (group, file) = (group.as_raw_fd(), file.as_raw_fd());
     // SAFETY: without a path the kernel reads no memory.
-    let marked =
-        unsafe { libc::fanotify_mark(group, libc::FAN_MARK_ADD, libc::FAN_OPEN_PERM, file, ptr::null()) };
+    let marked = unsafe { libc::fanotify_mark(group, action, libc::FAN_OPEN_PERM, file, ptr::null()) };
     check(i64::from(marked)).map(drop)
 }
 
@@ -56,7 +76,7 @@ pub fn next(group: BorrowedFd<'_>) -> Result<Option<Opening>, Errno> {
         Err(errno) => return Err(errno),
     }
     // SAFETY: the kernel has just installed this descriptor for this process.
-    let file = unsafe { OwnedFd::from_raw_fd(event.fd) };
+    let file = unsafe { File::from_raw_fd(event.fd) };
     Ok(Some(Opening { pid: event.pid.unsigned_abs(), file }))
 }
 
@@ -77,7 +97,6 @@ const EVENT_FILES: i32 = libc::O_RDONLY | libc::O_CLOEXEC;
 
 #[cfg(test)]
 mod tests {
-    use std::fs::File;
     use std::os::fd::AsFd;
     use std::thread;
 

@@ -161,7 +161,9 @@ fn classify(
 /// (`jps`, `jstat`). It moves like any file mapping; observers see the counters of the last stay at home.
 #[must_use]
 pub fn is_published_only(name: &str) -> bool {
-    name.contains("/hsperfdata_")
+    let mut parts = name.trim_end_matches(" (deleted)").rsplit('/');
+    parts.next().is_some_and(|pid| pid.parse::<u32>().is_ok())
+        && parts.next().is_some_and(|directory| directory.starts_with("hsperfdata_"))
 }
 
 /// An address at which `bytes` are free in the layout and likely to stay so: the same one is then used at every node.
@@ -213,6 +215,7 @@ mod tests {
     fn a_file_that_is_written_through_memory_holds_a_process_and_a_java_machines_counters_do_not() {
         assert_eq!(ties_of("/dev/zero (deleted)"), []);
         assert_eq!(ties_of("/tmp/data").len(), 1);
+        assert_eq!(ties_of("/tmp/hsperfdata_root/data").len(), 1);
         assert_eq!(ties_of("/tmp/hsperfdata_root/13935"), []);
     }
 }

@@ -159,7 +159,7 @@ pub fn leaks_interruption(nr: u64) -> bool {
 #[must_use]
 pub fn is_lasting(nr: i64) -> bool {
     let again = |nr| at_home(nr).is_some_and(|call| call.repeat == Repeat::Again);
-    nr != libc::SYS_restart_syscall && !u32::try_from(nr).is_ok_and(again)
+    !matches!(nr, libc::SYS_restart_syscall | libc::SYS_munmap) && !u32::try_from(nr).is_ok_and(again)
 }
 
 #[cfg(test)]

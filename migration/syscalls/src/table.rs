@@ -172,6 +172,7 @@ pub(super) const fn can_be_forwarded(class: Class) -> bool {
         Class::Local | Class::ComesHome(_) | Class::Refuse(_) => false,
         Class::Special(special) => match special {
             Special::Mmap
+            | Special::Munmap
             | Special::Mremap
             | Special::Exchange
             | Special::Clone(_)

@@ -25,6 +25,8 @@ pub enum Class {
 pub enum Special {
     /// Anonymous memory is local, file pages come from home: decided by the flags, in the filter.
     Mmap,
+    /// Runs at the guest; the deputy unmaps the files in the range too.
+    Munmap,
     /// Runs at the guest, but the warden must know that pages changed their address.
     Mremap,
     /// Makes a thread or a process on both sides (`clone`, `clone3`, `fork`, `vfork`).

@@ -11,8 +11,9 @@ pub(super) fn own() -> Facts {
     let version = env!("CARGO_PKG_VERSION");
     let facts =
         Facts::default().with(VERSION, &version).with(VDSO, &own.bytes()).with(VDSO_DATA, &own.data());
-    let capabilities = [SHARES_MEMORY, SUPPLEMENTS, WAYS, FILLS_ONCE, MAPS_READ_ONLY, WAITS_AT_FORKS];
-    capabilities.into_iter().fold(facts.with(MORE_IOCTLS, &true), |facts, name| facts.with(name, &true))
+    let capabilities =
+        [SHARES_MEMORY, SUPPLEMENTS, WAYS, FILLS_ONCE, MAPS_READ_ONLY, WAITS_AT_FORKS, MORE_IOCTLS, UNMAPS];
+    capabilities.into_iter().fold(facts, |facts, name| facts.with(name, &true))
 }
 
 /// What the other one does for a family; a guest warden has only the terms that both sides share.
@@ -25,6 +26,7 @@ pub(super) fn terms(of: &Facts) -> Terms {
         supplements: has(SUPPLEMENTS),
         ways: has(WAYS),
         more_ioctls: has(MORE_IOCTLS),
+        unmaps: has(UNMAPS),
         fills_once: has(FILLS_ONCE),
         maps_read_only: has(MAPS_READ_ONLY),
         waits_at_forks: has(WAITS_AT_FORKS),
@@ -61,6 +63,7 @@ const SUPPLEMENTS: &str = "supplements";
 const FILLS_ONCE: &str = "fills-once";
 const MAPS_READ_ONLY: &str = "maps-read-only";
 const WAITS_AT_FORKS: &str = "waits-at-forks";
+const UNMAPS: &str = "unmaps";
 const WAYS: &str = "ways";
 const VDSO: &str = "vdso";
 const VDSO_DATA: &str = "vdso-data";

@@ -96,6 +96,7 @@ fn four_calls_depend_on_arguments() {
     assert_eq!(action(9, anonymous), RET_ALLOW);
     assert_eq!(action(9, shared_anonymous), RET_TRACE | 9);
     assert_eq!(action(9, huge), RET_TRACE | 9);
+    assert_eq!(action(9, [4096, 4096, 3, 0x32, u64::MAX, 0]), RET_TRACE | 9, "MAP_FIXED");
     assert_eq!(action(9, of_a_file), RET_TRACE | 9);
     assert_eq!(action(230, [1, 1, 0, 0, 0, 0]), RET_ALLOW);
     assert_eq!(action(230, [1, 0, 0, 0, 0, 0]), RET_USER_NOTIF);

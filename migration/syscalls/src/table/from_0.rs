@@ -15,7 +15,7 @@ rows! {
       8 lseek            Home => Open, Never, Once, Whole, [Fd, Val, Val];
       9 mmap             Special(Mmap), [Val, Val, Val, Val, Fd, Val];
      10 mprotect         Local;
-     11 munmap           Local;
+     11 munmap           Special(Munmap);
      12 brk              Local;
      13 rt_sigaction     Special(SigAction);
      14 rt_sigprocmask   Special(SigMask);

@@ -89,7 +89,8 @@ impl GuestWarden {
         let events = self.events.clone();
         let tell = move |_| drop(events.send(Event::Contact));
         self.link = Some(Link::watch(Rc::clone(&self.endpoint), self.connection.clone(), lease, tell));
-        let guest = Guest::new(foothold, Rc::clone(&self.waiter), self.terms, self.key.hash());
+        let mut guest = Guest::new(foothold, Rc::clone(&self.waiter), self.terms, self.key.hash());
+        guest.limit_memory(self.settings.family_memory);
         self.stage = Stage::Building(Family {
             init,
             bulk,

@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::HomeWarden;
+use super::summons::CONFINED;
 use crate::bulk::Sent;
 use crate::common::{Asked, Visit};
 use crate::control::{FromWarden, ToWarden};
@@ -31,9 +32,7 @@ impl HomeWarden {
             ),
             ToWarden::Recall if !self.is_away() => self.failure("the family is at home".to_owned()),
             ToWarden::Recall if self.deputy.as_ref().is_some_and(Deputy::is_confined) => {
-                FromWarden::Refused(vec![
-                    "it is confined, and at home nothing would hold what comes back".into(),
-                ])
+                FromWarden::Refused(vec![CONFINED.into()])
             }
             ToWarden::Recall => match self.unheard().await {
                 Some(reason) => FromWarden::Refused(vec![reason.into()]),

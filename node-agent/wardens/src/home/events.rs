@@ -64,7 +64,7 @@ impl HomeWarden {
                 self.on_call(line, frame);
             }
             Event::Fetch(Fetch { pid, pages: Run { start, pages } }, answers, _load) => {
-                match files::read(pid, Run { start, pages }) {
+                match files::read(pid, Run { start, pages }, self.leases()) {
                     Ok(data) => answers.send(Fetched { pid, start }, data.into()),
                     Err(error) => {
                         tracing::error!(pid, start, %error, "a page of a file mapping cannot be read");
@@ -81,7 +81,7 @@ impl HomeWarden {
             Event::Way(event) => self.on_way(event),
             Event::Contact(number, contact) => self.contact(number, contact),
             Event::Memory(order) => self.lay_out(order),
-            Event::Writer => self.is_written_to(),
+            Event::Writer => self.on_writer(),
             Event::Opening => self.on_opening(),
             Event::Summons(cause) if self.is_away() => self.summon_for(cause),
             // It has come for another reason.

@@ -117,6 +117,10 @@ impl HomeWarden {
             self.shared.keep(*pid, &layout).map_err(describe)?;
             memory.push((source(*pid, area.as_ref(), None), layout));
         }
+        let is_confined = !self.takes_back();
+        self.shared
+            .protect_all(self.pid, &mut self.leases, is_confined)
+            .map_err(|reason| reason.to_string())?;
         self.hear_of_openings();
         if self.shared.has_files() {
             // Whoever opens it from here on waits.

@@ -1,10 +1,15 @@
 //! Shared memory with a name: whoever opens it while its family is away waits until that is home.
 
+use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 
 use tokio::task::JoinHandle;
 
-use ipc_home::deputy::{Deputy, SharedMemory};
+use ipc_home::deputy::{Deputy, SharedMemory, Unprotected};
+use migration::pinned::Pinned;
+use migration::procfs;
+use migration::travel::shared;
 
 use super::HomeWarden;
 use super::events::Event;
@@ -20,6 +25,21 @@ impl Drop for Openings {
             hearing.abort();
         }
     }
+}
+
+/// Why a confined process cannot leave for its shared memory.
+///
+/// # Errors
+/// When it is gone.
+pub(super) fn confined_tie(pid: u32) -> io::Result<Option<String>> {
+    for map in procfs::maps(pid)?.iter().filter(|map| shared::at_home(pid, map).is_some()) {
+        let file = Pinned::mapping(pid, map.start..map.end).and_then(|file| file.metadata());
+        let has_name = shared::has_file(map) && file.is_ok_and(|file| file.nlink() > 0);
+        if has_name && procfs::may_write_through(pid, map)? {
+            return Ok(Some(format!("{}: {}; remove the name first", map.name, Unprotected::Confined)));
+        }
+    }
+    Ok(None)
 }
 
 impl HomeWarden {
@@ -49,8 +69,7 @@ impl HomeWarden {
     /// Somebody opens it: the family itself may have it.
     pub(super) fn on_opening(&mut self) {
         let family: Vec<u32> = self.deputy.iter().flat_map(Deputy::pids).collect();
-        let may_have = |pid| family.contains(&pid);
-        if self.shared().is_wanted(may_have) && self.is_away() {
+        if self.shared().is_wanted(&family) && self.is_away() {
             self.summon("shared memory that others open".into());
         }
     }

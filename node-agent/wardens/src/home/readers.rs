@@ -1,11 +1,11 @@
-//! Files that a program reads through its memory while others may write them. Away from home its pages are copies, so nobody
-//! writes such a file until the program is back: whoever opens it for that waits for as long as the return takes.
+//! Files that a program reads through its memory while others may write them. Away from home its pages are copies, so the program
+//! comes home when such a file is about to change, or has changed. [`Leases`] says which writers wait for that.
 
 use std::collections::HashSet;
-use std::fs::File;
 use std::io;
 
 use ipc_home::deputy::{Deputy, Leases};
+use migration::pinned::Pinned;
 use migration::procfs::{self, MapLine};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -18,28 +18,28 @@ use crate::common::describe;
 /// # Errors
 /// When it is gone.
 pub(super) fn tie(pid: u32) -> io::Result<Option<String>> {
-    if let Some(name) = unreadable(pid)? {
+    // Where root may not open a file but can see it, as on NFS, its pages are read through the mapping.
+    if let Some(name) = denied(pid, |file| file.metadata().map(drop))? {
         return Ok(Some(format!("{name}: a mapped file that root may not read")));
     }
-    let kept = Leases::default().keep(pid)?;
-    Ok(kept.err().map(|name| format!("{name}: a mapped file that is open for writing")))
+    Ok(Leases::find_written(pid)?.map(|name| format!("{name}: a mapped file that is open for writing")))
 }
 
-/// A mapped file whose pages home could not send: some file systems keep root out.
-fn unreadable(pid: u32) -> io::Result<Option<String>> {
+/// A mapped file to which root is denied this access.
+fn denied(pid: u32, access: impl Fn(Pinned) -> io::Result<()>) -> io::Result<Option<String>> {
     let mut seen = HashSet::new();
     let files = procfs::maps(pid)?.into_iter().filter(|map| map.inode != 0);
     let mut first = files.filter(|map| seen.insert((map.device.clone(), map.inode)));
-    let is_refused = |map: &MapLine| {
-        let opened = File::open(format!("/proc/{pid}/map_files/{:x}-{:x}", map.start, map.end));
-        opened.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+    let is_denied = |map: &MapLine| {
+        let accessed = Pinned::mapping(pid, map.start..map.end).and_then(&access);
+        accessed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
     };
-    Ok(first.find(is_refused).map(|map| map.name))
+    Ok(first.find(is_denied).map(|map| map.name))
 }
 
 impl HomeWarden {
     /// The leases of the family, which its deputies take over when it leaves.
-    fn leases(&mut self) -> &mut Leases {
+    pub(super) fn leases(&mut self) -> &mut Leases {
         self.deputy.as_mut().map_or(&mut self.leases, Deputy::leases)
     }
 
@@ -78,13 +78,23 @@ impl HomeWarden {
 
     /// A page could not be read: of a process that has just ended, or of a file that the program alone may read.
     pub(super) fn look_for_unreadable(&mut self, pid: u32) {
-        if self.takes_back() && matches!(unreadable(pid), Ok(Some(_))) {
+        if self.takes_back() && matches!(denied(pid, |file| file.open(false).map(drop)), Ok(Some(_))) {
             self.summon("a mapped file that root may not read".into());
         }
     }
 
+    /// Handles SIGIO. The file may be one that the family had mapped only in a process that has ended since.
+    pub(super) fn on_writer(&mut self) {
+        if let Some(deputy) = &mut self.deputy {
+            deputy.release_unmapped_files();
+        }
+        if self.leases().is_wanted() {
+            self.is_written_to();
+        }
+    }
+
     /// Somebody writes a file that the program reads through its memory, or is about to.
-    pub(super) fn is_written_to(&mut self) {
+    fn is_written_to(&mut self) {
         let is_at_home = !self.is_away() && self.under_way.is_none();
         if is_at_home || !self.takes_back() {
             *self.leases() = Leases::default();

@@ -13,6 +13,7 @@ use transport::Epoch;
 use super::HomeWarden;
 use super::guests::GONE;
 use super::leavers::Leaving;
+use super::summons::CONFINED;
 use crate::bulk::Sent;
 use crate::common::describe;
 use crate::control::{Accept, MoveReport};
@@ -67,6 +68,8 @@ impl HomeWarden {
     async fn go_to(&mut self, to: Option<(&str, Accept)>) -> Result<(), String> {
         self.fold_ways().await?;
         let seat = match to {
+            // Every return passes here, whatever has asked for it.
+            None if !self.takes_back() => return Err(CONFINED.to_owned()),
             None => Seat::Home,
             Some((node, accept)) => self.dial(node, accept).await?,
         };

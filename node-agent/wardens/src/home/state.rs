@@ -93,6 +93,7 @@ impl HomeWarden {
         let mut reasons = ties(pid)?;
         if let Some(bounds) = self.bounds_at_home()? {
             reasons.extend(bounds.ties(pid)?);
+            reasons.extend(super::openings::confined_tie(pid)?);
         }
         reasons.extend(self.differences(pid)?);
         Ok(reasons)

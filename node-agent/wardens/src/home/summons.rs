@@ -15,6 +15,9 @@ use super::{HomeWarden, stays};
 use crate::common::write_whole;
 use crate::control::fork_reason;
 
+/// Why a confined family does not come home.
+pub(super) const CONFINED: &str = "it is confined, and at home nothing would hold what comes back";
+
 /// Why a family has to come home.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
@@ -75,7 +78,7 @@ impl HomeWarden {
 
     /// The guest warden of this number says that the family needs home.
     pub(super) fn summoned(&mut self, number: u64, what: Text) {
-        if self.present().is_some_and(|guest| guest.number == number) && self.takes_back() {
+        if self.present().is_some_and(|guest| guest.number == number) {
             self.summon(what);
         }
     }
@@ -85,9 +88,11 @@ impl HomeWarden {
         self.summon_for(Cause::Need(what));
     }
 
-    /// The same for any cause.
+    /// The same for any cause. A confined family stays where it is.
     pub(super) fn summon_for(&mut self, cause: Cause) {
-        self.summons.add(cause, Instant::now());
+        if self.takes_back() {
+            self.summons.add(cause, Instant::now());
+        }
     }
 
     /// Brings the family home, where its thread makes the call.

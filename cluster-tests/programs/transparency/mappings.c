@@ -1,0 +1,258 @@
+/* What a mapping holds at home, and for how long. */
+#include "case.h"
+
+#include <sys/file.h>
+#include <sys/sendfile.h>
+#include <sys/stat.h>
+
+/* Creates a file that is filled with one letter, and leaves it closed. */
+static void create(const char *path, char letter, size_t bytes)
+{
+    char *content = memset(memory(bytes, MAP_PRIVATE), letter, bytes);
+    int file = open(path, O_WRONLY | O_CREAT | O_TRUNC, 0700);
+
+    NEED(write(file, content, bytes) == (ssize_t)bytes && close(file) == 0 && munmap(content, bytes) == 0);
+}
+
+/* Maps a file for reading, and closes its descriptor. */
+static char *map_and_close(int file, size_t bytes, int flags)
+{
+    char *mapped = mmap(NULL, bytes, PROT_READ, flags, file, 0);
+
+    NEED(mapped != MAP_FAILED && close(file) == 0);
+    return mapped;
+}
+
+static int is_locked(const char *path)
+{
+    int file = open(path, O_RDONLY), refused = flock(file, LOCK_EX | LOCK_NB);
+
+    NEED(close(file) == 0);
+    return refused != 0;
+}
+
+static char *map_with_lock(const char *path, int flags)
+{
+    int file = open(path, O_RDONLY);
+
+    NEED(flock(file, LOCK_EX | LOCK_NB) == 0);
+    return map_and_close(file, 3 * PAGE, flags);
+}
+
+CASE(file_is_free_after_munmap)
+{
+    char *mapped;
+    pid_t child;
+    int file;
+
+    create("data", 'a', 3 * PAGE);
+    create("/dev/shm/data", 'a', 3 * PAGE);
+    mapped = map_with_lock("data", MAP_SHARED);
+    EVERYWHERE {
+        NEED(munmap(mapped + 1, PAGE) == -1 && munmap(mapped + PAGE, 1) == 0 && is_locked("data"));
+        NEED(mapped[0] == 'a' && mapped[2 * PAGE] == 'a' && munmap(mapped, 3 * PAGE) == 0 && !is_locked("data"));
+        /* A lease that was left would bring the program home here. */
+        create("data", 'a', 3 * PAGE);
+
+        mapped = map_with_lock("data", MAP_PRIVATE);
+        NEED(mmap(mapped, 3 * PAGE, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0) == mapped);
+        NEED(*mapped == 0 && !is_locked("data"));
+        NEED(munmap(map_with_lock("/dev/shm/data", MAP_SHARED), 3 * PAGE) == 0 && !is_locked("/dev/shm/data"));
+
+        file = open("program", O_RDWR | O_CREAT | O_TRUNC, 0700);
+        NEED(sendfile(file, open("/bin/true", O_RDONLY), NULL, 16 * MIB) > 0);
+        NEED(munmap(map_and_close(file, PAGE, MAP_PRIVATE), PAGE) == 0);
+        if ((child = fork()) == 0)
+            _exit(execl("./program", "true", NULL));
+        reap(child);
+        mapped = map_with_lock("data", MAP_SHARED);
+    }
+}
+
+CASE(lease_ends_with_its_process)
+{
+    pid_t child;
+
+    create("data", 'a', PAGE);
+    station();
+    if ((child = fork()) == 0)
+        _exit(*map_and_close(open("data", O_RDONLY), PAGE, MAP_SHARED) != 'a');
+    reap(child);
+    NEED(close(open("data", O_WRONLY | O_NONBLOCK)) == 0);
+}
+
+static _Atomic int is_over;
+
+static void *map_again_and_again(void *name)
+{
+    while (!is_over) {
+        char *mapped = map_and_close(open(name, O_RDONLY), 32 * PAGE, MAP_SHARED);
+
+        NEED(munmap(mapped + 8 * PAGE, PAGE) == 0 && mapped[0] == *(char *)name && mapped[31 * PAGE] == *(char *)name);
+        NEED(munmap(mapped, 8 * PAGE) == 0 && munmap(mapped + 9 * PAGE, 23 * PAGE) == 0);
+    }
+    return NULL;
+}
+
+/* One thread's next mapping gets the addresses that another has just unmapped. */
+CASE(threads_reuse_the_addresses_of_files)
+{
+    char *names[] = {"a", "b", "c"};
+    pthread_t mappers[3];
+
+    for (int at = 0; at < 3; at++) {
+        create(names[at], *names[at], 32 * PAGE);
+        NEED(pthread_create(&mappers[at], NULL, map_again_and_again, names[at]) == 0);
+    }
+    EVERYWHERE for (int round = 0; round < 50; round++)
+        NEED(munmap(map_and_close(open("a", O_RDONLY), PAGE, MAP_PRIVATE), PAGE) == 0);
+    is_over = 1;
+    for (int at = 0; at < 3; at++)
+        NEED(pthread_join(mappers[at], NULL) == 0);
+}
+
+/* As truncate(1) opens it. */
+static int write_without_blocking(void)
+{
+    return write(open("data", O_WRONLY | O_NONBLOCK), "b", 1) == 1;
+}
+
+CASE(writer_at_home_that_does_not_block)
+{
+    volatile char *mapped;
+    int go[2];
+    pid_t writer;
+    char byte;
+
+    create("data", 'a', PAGE);
+    NEED(pipe(go) == 0);
+    if ((writer = fork()) == 0)
+        _exit(read(go[0], &byte, 1) != 1 || *content("data") != 'a' || !write_without_blocking());
+    mapped = map_and_close(open("data", O_RDONLY), PAGE, MAP_SHARED);
+    station();
+    NEED(*mapped == 'a' && write(go[1], "", 1) == 1);
+    reap(writer);
+    NEED(*mapped == 'b');
+}
+
+CASE(own_writer_that_does_not_block)
+{
+    create("data", 'a', PAGE);
+    station();
+    volatile char *mapped = map_and_close(open("data", O_RDONLY), PAGE, MAP_SHARED);
+    NEED(*mapped == 'a' && write_without_blocking() && *mapped == 'b');
+}
+
+/* As joblib hands an array to its workers, one of which is at home. */
+CASE(large_read_only_file_in_memory)
+{
+    int go[2], done[2];
+    pid_t reader;
+    char byte;
+
+    create("/dev/shm/array", 'a', MIB);
+    NEED(pipe(go) == 0 && pipe(done) == 0);
+    if ((reader = fork()) == 0) {
+        for (close(go[1]); read(go[0], &byte, 1) == 1; NEED(write(done[1], "", 1) == 1))
+            NEED(*map_and_close(open("/dev/shm/array", O_RDONLY), MIB, MAP_SHARED) == 'a');
+        _exit(0);
+    }
+    EVERYWHERE {
+        NEED(map_and_close(open("/dev/shm/array", O_RDONLY), MIB, MAP_SHARED)[MIB - 1] == 'a');
+        NEED(write(go[1], "", 1) == 1 && read(done[0], &byte, 1) == 1);
+    }
+    close(go[1]);
+    reap(reader);
+}
+
+CASE(large_file_in_memory_that_is_written_later)
+{
+    create("/dev/shm/array", 'a', MIB);
+    station();
+    volatile char *mapped = map_and_close(open("/dev/shm/array", O_RDONLY), MIB, MAP_SHARED);
+    NEED(*mapped == 'a' && write(open("/dev/shm/array", O_WRONLY), "b", 1) == 1 && *mapped == 'b');
+}
+
+CASE(counters_of_a_java_machine)
+{
+    char *counters;
+    int file;
+
+    mkdir("hsperfdata_worker", 0755);
+    station();
+    file = open("hsperfdata_worker/4711", O_RDWR | O_CREAT | O_TRUNC, 0600);
+    NEED(ftruncate(file, PAGE) == 0 && (counters = mmap(NULL, PAGE, READ_WRITE, MAP_SHARED, file, 0)) != MAP_FAILED);
+    strcpy(counters, "counted");
+    station();
+    station();
+    puts(content("hsperfdata_worker/4711"));
+}
+
+static int error_of_mmap(size_t bytes, int file)
+{
+    return mmap(NULL, bytes, PROT_READ, MAP_SHARED, file, 0) == MAP_FAILED ? errno : 0;
+}
+
+CASE(errors_of_mmap)
+{
+    create("data", 'a', PAGE);
+    EVERYWHERE {
+        int file = open("data", O_RDONLY);
+
+        NEED(error_of_mmap(0, -1) == EBADF && error_of_mmap(PAGE, 99) == EBADF && error_of_mmap(1L << 60, 99) == EBADF);
+        NEED(error_of_mmap(0, file) == EINVAL && error_of_mmap(1L << 60, file) == ENOMEM);
+    }
+}
+
+CASE(sealed_memory_stays_read_only)
+{
+    int file = memfd_create("case", MFD_ALLOW_SEALING);
+
+    NEED(write(file, "a", 1) == 1 && fcntl(file, F_ADD_SEALS, F_SEAL_FUTURE_WRITE) == 0);
+    station();
+    char *mapped = map_and_close(file, PAGE, MAP_SHARED);
+    NEED(*mapped == 'a' && mprotect(mapped, PAGE, READ_WRITE) == -1 && errno == EACCES);
+}
+
+/* The headers of SSSD's and nscd's caches, as far as their libraries check them before each lookup. */
+static const uint32_t SSSD_ALIVE[6] = {0xf0000001, 1, 1, 1}, NSCD_RUNNING[6] = {2, 120, 0, 1, 1700000000};
+
+/* For root: creates both, and keeps them open for writing until it is killed. */
+CASE(serve_name_caches)
+{
+    NEED(system("mkdir -p -m 755 /var/lib/sss /var/lib/sss/mc /run/nscd") == 0);
+    NEED(write(open("/var/lib/sss/mc/passwd", O_RDWR | O_CREAT, 0644), SSSD_ALIVE, 24) == 24);
+    NEED(write(open("/run/nscd/db1234", O_RDWR | O_CREAT, 0644), NSCD_RUNNING, 24) == 24);
+    puts("serving");
+    pause();
+}
+
+CASE(look_into_name_caches)
+{
+    volatile uint32_t *sssd = (void *)map_and_close(open("/var/lib/sss/mc/passwd", O_RDONLY), 24, MAP_SHARED);
+    volatile uint32_t *nscd = (void *)map_and_close(open("/run/nscd/db1234", O_RDONLY), 24, MAP_SHARED);
+
+    EVERYWHERE {
+        int error = error_of_mmap(24, open("/var/lib/sss/mc/passwd", O_RDONLY));
+
+        NEED(sssd[1] == 1 && nscd[0] == 2 && error == error_of_mmap(24, open("/run/nscd/db1234", O_RDONLY)));
+        printf("status %u, collecting %u, running %u, errno %d\n", sssd[3], nscd[2] & 1, nscd[3], error);
+    }
+}
+
+/* For a guest with 16 MiB. */
+CASE(scan_of_a_large_file)
+{
+    enum { MIBS = 160 };
+    int file = open("large", O_RDWR | O_CREAT | O_TRUNC, 0600);
+    long sum = 0;
+
+    for (int at = 0; at < MIBS; at++)
+        NEED(pwrite(file, "\1", 1, (at + 1L) * MIB - PAGE) == 1);
+    NEED(ftruncate(file, MIBS * MIB) == 0);
+    char *mapped = map_and_close(file, MIBS * MIB, MAP_PRIVATE);
+    station();
+    for (long at = 0; at < MIBS * MIB; at += PAGE)
+        sum += mapped[at];
+    NEED(sum == MIBS && unlink("large") == 0);
+}

@@ -1,0 +1,146 @@
+//! What a family that is away does to processes at home that open the files which it has mapped.
+
+use std::io::Write;
+
+use cluster_tests::lab::{Ground, Lab, Program, Running, User, homing};
+use cluster_tests::support::{PATIENCE, cluster, migrate, nobody_is_away, place, try_to_migrate, wait_for};
+
+/// A child of `vfork` keeps the family from coming home. Root's calls on root's files work all the same.
+pub(crate) fn other_users(ground: Ground) {
+    let lab = cluster(ground, 2);
+    as_root(&lab, "for f in /tmp/read /dev/shm/read /dev/shm/written; do printf old >$f; chmod 644 $f; done");
+    as_root(&lab, "chmod 666 /dev/shm/written");
+    let mut running = lab.node(1).exec(&Program::new("python3").args(&["-c", STUCK])).unwrap();
+    let mut stdin = running.stdin().unwrap();
+    running.wait_for_output(PATIENCE, |output| output == b"mapped\n").unwrap();
+    migrate(&lab, running.pid(), "n2");
+    writeln!(stdin).unwrap();
+    wait_for("the child", || lab.node(2).bodies().unwrap().len() == 2);
+    let locks = "for f in /tmp/read /dev/shm/read; do grep \":$(stat -c %i $f) \" /proc/locks; done; true";
+    assert_eq!(as_root(&lab, locks), "");
+    assert_eq!(as_root(&lab, "cat /dev/shm/read && truncate -s 3 /tmp/read /dev/shm/read"), "old");
+    // This one waits until its deadline, and may find the content half returned.
+    assert_eq!(as_root(&lab, "head -c 3 /dev/shm/written | wc -c"), "3");
+    as_root(&lab, ": >/tmp/fifo");
+    wait_for("the return", || nobody_is_away(&lab));
+    writeln!(stdin).unwrap();
+    assert_eq!(running.finish(PATIENCE).unwrap().code, 0);
+}
+
+/// There is no lease on another user's file, but a change of it is noticed.
+pub(crate) fn changed_by_its_owner(ground: Ground) {
+    let lab = cluster(ground, 2);
+    for path in ["/tmp/news", "/dev/shm/news"] {
+        as_root(&lab, &format!("printf old >{path}; chmod 644 {path}"));
+        let mut running = lab.node(1).exec(&Program::new("python3").args(&["-c", READER, path])).unwrap();
+        let mut stdin = running.stdin().unwrap();
+        running.wait_for_output(PATIENCE, |output| output == b"mapped\n").unwrap();
+        migrate(&lab, running.pid(), "n2");
+        as_root(&lab, &format!("printf new | dd of={path} conv=notrunc oflag=nonblock status=none"));
+        wait_for("the return", || nobody_is_away(&lab));
+        writeln!(stdin).unwrap();
+        assert_eq!(running.finish(PATIENCE).unwrap().text(), "mapped\nnew");
+    }
+}
+
+/// Two families have leases on one file, and both open it for writing.
+pub(crate) fn two_families(ground: Ground) {
+    let lab = cluster(ground, 2);
+    as_root(&lab, &format!("printf ab >/tmp/table; chown {} /tmp/table", User::Worker.id()));
+    let mut writers = ["0", "1"].map(|at| {
+        let running = lab.node(1).exec(&Program::new("python3").args(&["-c", WRITER, at])).unwrap();
+        running.wait_for_output(PATIENCE, |output| output == b"mapped\n").unwrap();
+        migrate(&lab, running.pid(), "n2");
+        running
+    });
+    writers.iter_mut().for_each(|running| writeln!(running.stdin().unwrap()).unwrap());
+    for running in writers {
+        assert_eq!(running.finish(PATIENCE).unwrap().text(), "mapped\nx");
+    }
+}
+
+/// Nobody's `open` brings a confined program home, and it has no memory for which one would have to.
+pub(crate) fn confined(ground: Ground) {
+    let lab = cluster(ground, 2);
+    let homing = homing().unwrap();
+    let run = ["run", "--confine", "compute", "--", "python3", "-u", "-c", CONFINED];
+    let mut running = lab.node(1).exec(&Program::new(homing).args(&run)).unwrap();
+    let mut stdin = running.stdin().unwrap();
+    let says = |running: &Running, end: &str| {
+        running.wait_for_output(PATIENCE, |output| output.ends_with(end.as_bytes())).unwrap();
+    };
+    says(&running, "mapped\n");
+    let refusal = try_to_migrate(&lab, running.pid(), "n2").unwrap_err();
+    assert!(refusal.contains("code 6") && refusal.contains("/dev/shm/board: it is confined"), "{refusal}");
+    writeln!(stdin).unwrap();
+    says(&running, "unmapped\n");
+    migrate(&lab, running.pid(), "n2");
+    writeln!(stdin).unwrap();
+    says(&running, "ENODEV\n");
+    let opener = Program::new("truncate").args(&["-s", "4096", "/dev/shm/board", "/dev/shm/table"]);
+    assert_eq!(lab.node(1).exec(&opener).unwrap().finish(PATIENCE).unwrap().code, 0);
+    assert_eq!(place(&lab, running.pid()).unwrap().0, "n2");
+    writeln!(stdin).unwrap();
+    assert!(running.finish(PATIENCE).unwrap().text().ends_with("still confined"));
+}
+
+fn as_root(lab: &Lab, script: &str) -> String {
+    let running = lab.node(1).exec(&Program::new("sh").args(&["-c", script]).user(User::Root)).unwrap();
+    let finished = running.finish(PATIENCE).unwrap();
+    assert_eq!(finished.code, 0, "{script}: {}", String::from_utf8_lossy(&finished.errors));
+    finished.text()
+}
+
+const STUCK: &str = r#"
+import mmap, os, sys
+kept = [mmap.mmap(os.open(path, os.O_RDONLY), 3, prot=mmap.PROT_READ) for path in ("/tmp/read", "/dev/shm/read")]
+kept.append(mmap.mmap(os.open("/dev/shm/written", os.O_RDWR), 3))
+os.mkfifo("/tmp/fifo")
+print("mapped", flush=True)
+sys.stdin.readline()
+os.waitpid(os.posix_spawn("/bin/true", ["true"], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, "/tmp/fifo", os.O_RDONLY, 0)]), 0)
+sys.stdin.readline()
+"#;
+
+const READER: &str = r#"
+import mmap, os, sys
+mapped = mmap.mmap(os.open(sys.argv[1], os.O_RDONLY), 3, prot=mmap.PROT_READ)
+print("mapped", flush=True)
+sys.stdin.readline()
+print(mapped[:].decode())
+"#;
+
+const CONFINED: &str = r#"
+import errno, mmap, os, sys
+def create(path):
+    file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    os.ftruncate(file, 4096)
+    return file
+board = create("/dev/shm/board")
+os.close(create("/dev/shm/table"))
+table = mmap.mmap(os.open("/dev/shm/table", os.O_RDONLY), 4096, prot=mmap.PROT_READ)
+with mmap.mmap(board, 4096):
+    print("mapped")
+    sys.stdin.readline()
+print("unmapped")
+sys.stdin.readline()
+try:
+    mmap.mmap(board, 4096)
+except OSError as error:
+    print(errno.errorcode[error.errno])
+sys.stdin.readline()
+try:
+    open("/etc/passwd")
+except PermissionError:
+    print("still confined")
+"#;
+
+const WRITER: &str = r#"
+import mmap, os, sys
+mapped = mmap.mmap(os.open("/tmp/table", os.O_RDONLY), 2, prot=mmap.PROT_READ)
+print("mapped", flush=True)
+sys.stdin.readline()
+at = int(sys.argv[1])
+os.pwrite(os.open("/tmp/table", os.O_WRONLY | os.O_NONBLOCK), b"x", at)
+print(chr(mapped[at]))
+"#;

@@ -1,0 +1,137 @@
+//! Mapped files of the family's own user. A read lease makes any process that opens one for writing wait, deputies included, and
+//! sends SIGIO to the warden.
+//!
+//! A lease alone would fail an `open` with `O_NONBLOCK`, as truncate(1) and touch(1) make it, with EAGAIN. So a [`Guard`] holds
+//! writers before they reach the lease.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::os::fd::AsFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use migration::procfs;
+use migration::sys::openings::Opening;
+use migration::sys::{Errno, lease};
+
+use super::{FileId, identity, notify_warden};
+use crate::deputy::guard::{Guard, Rule, user_of};
+
+/// The files with a lease. Dropping this releases the leases, and then the processes that wait.
+#[derive(Debug, Default)]
+pub(super) struct Leased {
+    table: Table,
+    /// Missing where the kernel grants no fanotify group.
+    guard: Option<Guard>,
+}
+
+/// Never locked while a file is opened or the guard's queue is asked for: the guard's thread needs it to answer.
+#[derive(Clone, Debug, Default)]
+struct Table(Arc<Mutex<HashMap<FileId, Lease>>>);
+
+#[derive(Debug)]
+struct Lease {
+    file: Arc<File>,
+    /// It was released because a writer had waited until its deadline.
+    is_given_up: bool,
+}
+
+impl Leased {
+    /// Leases a file for a family of this user.
+    ///
+    /// # Errors
+    /// As [`lease::take`].
+    pub(super) fn add(&mut self, user: u32, id: FileId, file: File) -> Result<(), Errno> {
+        if self.guard.is_none() {
+            self.guard = Guard::begin(user, Writers(self.table.clone())).ok();
+        }
+        if self.guard.as_ref().is_none_or(|guard| guard.watch(&file).is_err()) {
+            tracing::debug!("a leased file has no guard: opening it for writing with O_NONBLOCK fails");
+        }
+        let mut table = self.table.lock();
+        lease::take(file.as_fd())
+            .inspect_err(|_| self.guard.iter().for_each(|guard| guard.unwatch(&file)))?;
+        table.insert(id, Lease { file: Arc::new(file), is_given_up: false });
+        Ok(())
+    }
+
+    /// The open file, through which it can be read without passing the guards of other families.
+    pub(super) fn file(&self, id: FileId) -> Option<Arc<File>> {
+        self.table.lock().get(&id).map(|lease| Arc::clone(&lease.file))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.table.lock().is_empty()
+    }
+
+    /// Releases the other files, and the processes that wait for them.
+    pub(super) fn retain(&mut self, keeps: impl Fn(FileId) -> bool) {
+        let released: HashMap<FileId, Lease> = self.table.lock().extract_if(|id, _| !keeps(*id)).collect();
+        for Lease { file, .. } in released.values() {
+            lease::release(file.as_fd());
+            self.guard.iter().for_each(|guard| guard.unwatch(file));
+        }
+        if let Some(guard) = &self.guard {
+            guard.release(|opening| opened(opening).is_some_and(|id| released.contains_key(&id)));
+        }
+    }
+
+    /// Whether a writer waits, or has waited.
+    pub(super) fn is_wanted(&self) -> bool {
+        self.guard.as_ref().is_some_and(Guard::is_wanted)
+            || self.table.lock().values().any(|lease| !lease::is_intact(lease.file.as_fd()))
+    }
+}
+
+impl Drop for Leased {
+    fn drop(&mut self) {
+        // The guard's thread has the table too, and may outlive this for a moment.
+        self.table.lock().drain().for_each(|(_, lease)| lease::release(lease.file.as_fd()));
+    }
+}
+
+impl Table {
+    fn lock(&self) -> MutexGuard<'_, HashMap<FileId, Lease>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+struct Writers(Table);
+
+impl Rule for Writers {
+    /// The kernel's default for `lease-break-time`.
+    const OWN_WAIT: Option<Duration> = Some(Duration::from_secs(45));
+
+    /// The event does not say how the file is opened. But the kernel has counted a writer by now, so the lease cannot be renewed.
+    /// A reader that comes while a writer waits is taken for one too.
+    ///
+    /// Deputies of any family go on to the lease. A return can interrupt them there but not here, so two families that open each
+    /// other's file would keep each other from coming home.
+    fn holds(&mut self, opening: &Opening) -> bool {
+        let table = self.0.lock();
+        let lease = opened(opening).and_then(|id| table.get(&id)).filter(|lease| !lease.is_given_up);
+        lease.is_some_and(|lease| lease::take(lease.file.as_fd()).is_err()) && !is_traced_by_root(opening.pid)
+    }
+
+    fn notify(&mut self) {
+        notify_warden();
+    }
+
+    fn give_up(&mut self, opening: &Opening) {
+        let mut table = self.0.lock();
+        if let Some(lease) = opened(opening).and_then(|id| table.get_mut(&id)) {
+            lease::release(lease.file.as_fd());
+            lease.is_given_up = true;
+        }
+    }
+}
+
+fn is_traced_by_root(pid: u32) -> bool {
+    let tracer =
+        procfs::status_value(&pid.to_string(), "TracerPid").ok().and_then(|tracer| tracer.parse().ok());
+    tracer.is_some_and(|tracer| user_of(tracer).is_ok_and(|user| user == 0))
+}
+
+fn opened(opening: &Opening) -> Option<FileId> {
+    opening.file().metadata().ok().map(|file| identity(&file))
+}

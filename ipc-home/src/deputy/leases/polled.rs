@@ -1,0 +1,104 @@
+//! Mapped files without a lease: those of other users, whose writers must not wait, and those of file systems that grant none.
+//!
+//! A thread compares their size and modification time, and sends SIGIO to the warden when one has changed. inotify would take one
+//! of root's 128 instances for nearly every family, and misses the writes of other machines.
+
+use std::collections::HashMap;
+use std::fs::Metadata;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread;
+use std::time::Duration;
+
+use migration::pinned::Pinned;
+
+use super::{FileId, identity, notify_warden};
+
+const INTERVAL: Duration = Duration::from_millis(250);
+
+/// The files that are polled. The thread starts with the first one, and ends when this is dropped.
+#[derive(Debug, Default)]
+pub(super) struct Polled(Option<Arc<Table>>);
+
+#[derive(Debug, Default)]
+struct Table(Mutex<HashMap<FileId, Arc<Entry>>>);
+
+#[derive(Debug)]
+struct Entry {
+    inode: Pinned,
+    version: Version,
+    has_changed: AtomicBool,
+}
+
+/// Size and modification time. Not the change time: a file that is merely replaced or renamed keeps its content.
+type Version = (u64, i64, i64);
+
+impl Polled {
+    /// Polls a file whose present state is `seen`.
+    ///
+    /// # Errors
+    /// EAGAIN if the thread cannot be started.
+    pub(super) fn add(&mut self, inode: Pinned, seen: &Metadata) -> io::Result<()> {
+        let table = match self.0.take() {
+            Some(table) => table,
+            None => start()?,
+        };
+        let entry = Entry { inode, version: version(seen), has_changed: AtomicBool::new(false) };
+        self.0.insert(table).lock().insert(identity(seen), Arc::new(entry));
+        Ok(())
+    }
+
+    pub(super) fn contains(&self, id: FileId) -> bool {
+        self.0.as_ref().is_some_and(|table| table.lock().contains_key(&id))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.as_ref().is_none_or(|table| table.lock().is_empty())
+    }
+
+    /// Forgets the other files.
+    pub(super) fn retain(&mut self, keeps: impl Fn(FileId) -> bool) {
+        if let Some(table) = &self.0 {
+            table.lock().retain(|id, _| keeps(*id));
+        }
+    }
+
+    /// Whether the thread has seen a change of one of them.
+    pub(super) fn has_changed(&self) -> bool {
+        let has_changed = |entry: &Arc<Entry>| entry.has_changed.load(Ordering::Acquire);
+        self.0.as_ref().is_some_and(|table| table.lock().values().any(has_changed))
+    }
+}
+
+impl Table {
+    fn lock(&self) -> MutexGuard<'_, HashMap<FileId, Arc<Entry>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn start() -> io::Result<Arc<Table>> {
+    let table = Arc::default();
+    let polled = Arc::downgrade(&table);
+    thread::Builder::new().name("mapped-files".to_owned()).spawn(move || poll(&polled))?;
+    Ok(table)
+}
+
+fn poll(table: &Weak<Table>) {
+    // The lock is not held during `stat`, which can wait for a file server.
+    while let Some(entries) = table.upgrade().map(|table| table.lock().values().cloned().collect::<Vec<_>>())
+    {
+        for entry in entries {
+            let has_changed = entry.inode.metadata().is_ok_and(|now| version(&now) != entry.version);
+            if has_changed && !entry.has_changed.swap(true, Ordering::Release) {
+                notify_warden();
+            }
+        }
+        thread::sleep(INTERVAL);
+    }
+}
+
+fn version(file: &Metadata) -> Version {
+    (file.len(), file.mtime(), file.mtime_nsec())
+}

@@ -1,0 +1,47 @@
+//! The caches of SSSD and nscd, which every program maps that has looked up a user, a group or a host.
+//!
+//! Their daemon writes them all the time, so a copy at a guest would be stale. But the client libraries fall back to the daemon's
+//! socket when `mmap` fails or the header says that the cache is not usable. So away from home `mmap` of a cache fails, and an
+//! existing mapping shows such a header. The file itself never changes.
+
+use std::path::Path;
+
+/// Whose cache a file is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NameCache {
+    Sssd,
+    Nscd,
+}
+
+/// Distributions keep nscd's files in different places; those that are not persistent are in `/run`, deleted.
+const DIRECTORIES: [(&str, NameCache); 6] = [
+    ("/var/lib/sss/mc", NameCache::Sssd),
+    ("/var/cache/nscd", NameCache::Nscd),
+    ("/var/db/nscd", NameCache::Nscd),
+    ("/var/lib/nscd", NameCache::Nscd),
+    ("/run/nscd", NameCache::Nscd),
+    ("/var/run/nscd", NameCache::Nscd),
+];
+
+impl NameCache {
+    /// The kind of the cache with this path, if it is one. A user who gives another file such a path misleads only their own
+    /// program.
+    pub(super) fn at(path: &str) -> Option<NameCache> {
+        let parent = Path::new(path).parent()?;
+        DIRECTORIES.into_iter().find(|(directory, _)| parent == Path::new(directory)).map(|(_, kind)| kind)
+    }
+
+    /// Marks a copy of the first page as not usable. The rest stays as it is, for a lookup that is under way.
+    pub(super) fn disable(self, header: &mut [u8]) {
+        let (offset, bytes): (usize, &[u8]) = match self {
+            // `status` of `struct sss_mc_header` is SSS_MC_HEADER_RECYCLED.
+            NameCache::Sssd => (12, &[2, 0, 0, 0]),
+            // In `struct database_pers_head`, an odd `gc_cycle` keeps lookups out. Zeros in `nscd_certainly_running` and
+            // `timestamp` make the library drop the mapping.
+            NameCache::Nscd => (8, &[0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]),
+        };
+        if let Some(field) = header.get_mut(offset..offset + bytes.len()) {
+            field.copy_from_slice(bytes);
+        }
+    }
+}

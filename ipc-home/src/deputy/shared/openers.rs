@@ -1,0 +1,126 @@
+//! Protects shared memory that has a name from processes at home that open it while its content is at a guest.
+
+use std::io::{self, PipeWriter, Write, pipe};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::time::Duration;
+
+use migration::pinned::Pinned;
+use migration::sys::openings::Opening;
+use rustix::io::ioctl_fionbio;
+
+use super::SharedMemory;
+use crate::deputy::Leases;
+use crate::deputy::guard::{Guard, Rule, user_of};
+use crate::deputy::leases::may_lease;
+
+/// Why memory with a name cannot be at a guest.
+#[derive(Debug, thiserror::Error)]
+pub enum Unprotected {
+    /// A confined family never comes home, so openers would wait in vain.
+    #[error(
+        "it is confined and can write shared memory that has a name, so others could not get its content"
+    )]
+    Confined,
+    /// Openers must not wait for a family that may only read the file.
+    #[error("its shared memory is another user's file, which is open for writing")]
+    WrittenByOthers,
+    /// The kernel's error.
+    #[error("its shared memory has a name, and processes that open it cannot be made to wait: {0}")]
+    Kernel(#[from] io::Error),
+}
+
+/// The guard of a family's memory.
+#[derive(Debug)]
+pub(super) struct Openers {
+    guard: Guard,
+    /// Readable when a process has begun to wait.
+    news: OwnedFd,
+}
+
+impl SharedMemory {
+    /// Protects all memory that was kept, for the user of process `pid`.
+    ///
+    /// # Errors
+    /// When some of it cannot be protected; the family must not leave then.
+    pub fn protect_all(
+        &mut self,
+        pid: u32,
+        leases: &mut Leases,
+        is_confined: bool,
+    ) -> Result<(), Unprotected> {
+        let numbers: Vec<u64> = self.memories.keys().copied().collect();
+        numbers.into_iter().try_for_each(|number| self.protect(number, pid, leases, is_confined))
+    }
+
+    /// Memory that nobody can write is kept like any mapped file, so readers do not wait. Otherwise every opener waits.
+    pub(super) fn protect(
+        &mut self,
+        number: u64,
+        pid: u32,
+        leases: &mut Leases,
+        is_confined: bool,
+    ) -> Result<(), Unprotected> {
+        let Some(memory) = self.memories.get_mut(&number).filter(|memory| memory.has_name()) else {
+            return Ok(());
+        };
+        let own = || Pinned::descriptor(std::process::id(), memory.file.as_raw_fd().unsigned_abs().into());
+        if memory.is_guarded || !memory.is_writable && leases.take(pid, own()) {
+            return Ok(());
+        }
+        let user = user_of(pid)?;
+        if is_confined {
+            return Err(Unprotected::Confined);
+        } else if !memory.is_writable && !may_lease(user, &memory.file.metadata()?) {
+            return Err(Unprotected::WrittenByOthers);
+        }
+        let openers = match self.openers.take() {
+            Some(openers) => openers,
+            None => Openers::begin(user)?,
+        };
+        self.openers.insert(openers).guard.watch(&memory.file)?;
+        memory.is_guarded = true;
+        Ok(())
+    }
+
+    /// Readable when a process opens guarded memory; `None` if there is none.
+    #[must_use]
+    pub fn news(&self) -> Option<&OwnedFd> {
+        self.openers.as_ref().map(|openers| &openers.news)
+    }
+
+    /// Lets the family's own processes go on, and returns whether another one wants the family to come home.
+    #[must_use]
+    pub fn is_wanted(&self, family: &[u32]) -> bool {
+        self.openers.as_ref().is_some_and(|Openers { guard, .. }| {
+            guard.release(|opening| family.contains(&opening.pid));
+            guard.is_wanted()
+        })
+    }
+}
+
+impl Openers {
+    fn begin(user: u32) -> io::Result<Openers> {
+        let (news, notify) = pipe()?;
+        ioctl_fionbio(&news, true)?;
+        ioctl_fionbio(&notify, true)?;
+        Ok(Openers { guard: Guard::begin(user, Everybody(notify))?, news: news.into() })
+    }
+}
+
+struct Everybody(PipeWriter);
+
+impl Rule for Everybody {
+    /// Going on would give the user's own programs stale content.
+    const OWN_WAIT: Option<Duration> = None;
+
+    fn holds(&mut self, _: &Opening) -> bool {
+        true
+    }
+
+    fn notify(&mut self) {
+        // A full pipe is readable already.
+        let _ = self.0.write(&[0]);
+    }
+
+    fn give_up(&mut self, _: &Opening) {}
+}

@@ -1,0 +1,82 @@
+//! A deputy unmaps what its body has unmapped. A mapping holds its open file, and with it locks, write access and a lease.
+
+use std::collections::HashSet;
+use std::io;
+use std::ops::Range;
+
+use bytes::Bytes;
+use migration::pinned::Pinned;
+use migration::process::tracee::{Stopped, TraceError};
+use migration::procfs;
+
+use super::Deputy;
+use super::execute::number;
+use super::leases::{FileId, identity};
+use super::state::{Shadow, Thread};
+use super::work::Call;
+use crate::protocol::FileClass;
+
+impl Deputy {
+    /// Starts `munmap` in a shadow thread.
+    pub(super) fn unmap(
+        &mut self,
+        thread: &mut Thread,
+        task: Stopped,
+        seq: u64,
+        range: Range<u64>,
+    ) -> Result<Shadow, TraceError> {
+        let own = self.foothold.range();
+        // The kernel rounds the length up, but the foothold starts at a page boundary.
+        if range.is_empty() || range.start < own.end && own.start < range.end {
+            self.answer(thread, task.tid(), seq, -i64::from(libc::EINVAL), FileClass::Other, Bytes::new());
+            return Ok(thread.park(task));
+        }
+        if let Some(home) = self.processes.get_mut(&thread.pid) {
+            home.anchored.retain(|page| !range.contains(page));
+        }
+        let unshares_file = !self.leases.is_empty() && has_shared_mapping(thread.pid, &range);
+        let call = Call { unshares_file, ..Call::plain(seq, number(libc::SYS_munmap), range.start) };
+        self.run(thread, task, libc::SYS_munmap, [range.start, range.end - range.start, 0, 0, 0, 0], call)
+    }
+
+    /// Releases the leases of files that no process of the family has mapped any more. In doubt it keeps them all.
+    pub fn release_unmapped_files(&mut self) {
+        if let Ok(mapped) = self.mapped_files() {
+            self.leases.retain(&mapped);
+        }
+    }
+
+    fn mapped_files(&self) -> io::Result<HashSet<FileId>> {
+        // The guest keeps its copy of shared memory between two mappings.
+        let mut files = self.shared.files()?;
+        for thread in self.threads.values() {
+            match &thread.state {
+                Shadow::Calling(_, call) if call.shares_file => {
+                    // Anonymous memory has no descriptor.
+                    let file = Pinned::descriptor(thread.pid, call.first & u64::from(u32::MAX));
+                    files.extend(file.and_then(|file| file.metadata()).map(|file| identity(&file)));
+                }
+                // A child that is not known yet may have inherited any mapping.
+                Shadow::Calling(_, call) if call.nr == number(libc::SYS_clone) && !is_thread(call.first) => {
+                    return Err(io::ErrorKind::WouldBlock.into());
+                }
+                _ => {}
+            }
+        }
+        for pid in self.pids() {
+            for map in procfs::maps(pid)?.into_iter().filter(|map| map.shared) {
+                files.insert(identity(&Pinned::mapping(pid, map.start..map.end)?.metadata()?));
+            }
+        }
+        Ok(files)
+    }
+}
+
+fn is_thread(flags: u64) -> bool {
+    flags & libc::CLONE_THREAD as u64 != 0
+}
+
+fn has_shared_mapping(pid: u32, range: &Range<u64>) -> bool {
+    let maps = procfs::maps(pid).unwrap_or_default();
+    maps.iter().any(|map| map.shared && map.start < range.end && range.start < map.end)
+}

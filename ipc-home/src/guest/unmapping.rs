@@ -1,0 +1,102 @@
+//! Calls that remove mappings which the deputy has too: `munmap`, and `mmap` of anonymous memory with `MAP_FIXED`.
+//!
+//! The body goes first, so no fork can copy a mapping whose file home has dropped. Its addresses stay taken until home has answered,
+//! so no other thread can map a file there that home would then unmap.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use migration::process::remote::Remote;
+use migration::process::tracee::{Stopped, TraceError};
+use migration::sys::ptrace::{Registers, Resume};
+use migration::travel::pages::PAGE;
+use rangemap::RangeSet;
+
+use super::calls::before_call;
+use super::state::{BodyProcess, Standing, Trapped};
+use super::{Guest, running, waits};
+use crate::protocol::FromBody;
+
+impl Guest {
+    /// A thread stands before `munmap`. It makes the call again once home has unmapped its parts.
+    pub(super) fn unmap(&mut self, tid: u32, task: Stopped, registers: &Registers) -> Standing {
+        let parts = self.parts_at_home(tid, registers.rdi, registers.rsi);
+        if parts.is_empty() {
+            return running(task.resume(Resume::Cont, 0));
+        }
+        match self.reserve(task, parts).and_then(|(task, parts)| Ok((before_call(task, registers)?, parts))) {
+            Ok((task, parts)) => self.replaced(tid, task, parts),
+            Err(_) => Standing::Lost,
+        }
+    }
+
+    /// The parts of a range that the deputy has mapped. None if home does not unmap, or the kernel will refuse the range.
+    pub(super) fn parts_at_home(&self, tid: u32, start: u64, length: u64) -> Vec<Range<u64>> {
+        let end = start.checked_add(length).and_then(|end| end.checked_next_multiple_of(PAGE));
+        let end = end.filter(|end| self.terms.unmaps && start.is_multiple_of(PAGE) && *end <= USER_END);
+        let (Some(process), Some(end)) = (self.process_of(tid), end) else { return Vec::new() };
+        let mapped = process.from_home.iter().chain(&process.sharing);
+        let parts = mapped.map(|range| range.start.max(start)..range.end.min(end));
+        parts.filter(|part| !part.is_empty()).collect::<RangeSet<u64>>().into_iter().collect()
+    }
+
+    /// The body has anonymous memory in these parts now. The thread goes on when home has unmapped them.
+    pub(super) fn replaced(&mut self, tid: u32, task: Stopped, parts: Vec<Range<u64>>) -> Standing {
+        let Some(pid) = self.threads.get(&tid).map(|thread| thread.pid) else { return Standing::Lost };
+        // A child that the kernel may have made already has these mappings, and has yet to inherit the lists.
+        let is_forking = self.threads.values().any(|thread| thread.pid == pid && thread.birth.is_some());
+        if let Some(process) = self.processes.get_mut(&pid).filter(|_| !is_forking) {
+            parts.iter().for_each(|part| process.forget(part));
+        }
+        self.unmap_at_home(tid, task, parts)
+    }
+
+    /// Asks home to unmap the last of these parts.
+    pub(super) fn unmap_at_home(&mut self, tid: u32, task: Stopped, parts: Vec<Range<u64>>) -> Standing {
+        let Some(&Range { start, end }) = parts.last() else { return running(task.resume(Resume::Cont, 0)) };
+        let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
+        thread.seq += 1;
+        let seq = thread.seq;
+        self.send(tid, FromBody::Unmap { seq, start, end }, Bytes::new());
+        waits(task, Trapped::Unmap(parts))
+    }
+
+    /// Replaces parts by inaccessible memory. One that the kernel refuses, at its limit of mappings, is left out and stays mapped
+    /// in the deputy until the return.
+    fn reserve(
+        &self,
+        task: Stopped,
+        parts: Vec<Range<u64>>,
+    ) -> Result<(Stopped, Vec<Range<u64>>), TraceError> {
+        let waiter = Rc::clone(&self.waiter);
+        let mut remote = Remote::trapping(&waiter, task, self.foothold.code())?;
+        let mut reserved = Vec::new();
+        for part in parts {
+            if remote
+                .call(libc::SYS_mmap, [part.start, part.end - part.start, 0, RESERVATION, u64::MAX, 0])?
+                .is_ok()
+            {
+                reserved.push(part);
+            }
+        }
+        Ok((remote.leave()?, reserved))
+    }
+}
+
+impl BodyProcess {
+    /// Records that home has nothing for this range any more.
+    fn forget(&mut self, gone: &Range<u64>) {
+        for ranges in [&mut self.from_home, &mut self.sharing] {
+            let cut: Vec<_> =
+                ranges.extract_if(.., |range| range.start < gone.end && gone.start < range.end).collect();
+            let rests = cut.into_iter().flat_map(|range| [range.start..gone.start, gone.end..range.end]);
+            ranges.extend(rests.filter(|rest| !rest.is_empty()));
+        }
+    }
+}
+
+const RESERVATION: u64 =
+    (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED | libc::MAP_NORESERVE) as u64;
+/// The end of what a program can map.
+const USER_END: u64 = 0x7fff_ffff_f000;
