@@ -1,4 +1,4 @@
-//! What a family that is away does to processes at home that open the files which it has mapped.
+//! Processes at home that open a file while a family that has mapped it is away.
 
 use std::io::Write;
 

@@ -2,7 +2,7 @@
 //! mapped, and its content comes back into the very same memory.
 //!
 //! Some of it is a file, too. Calls of the family on such a file bring it home, and whoever else opens one by its name waits until
-//! it is there.
+//! it is there, within the limits that [`openers`] sets.
 //!
 //! The warden is root and does not trust the guest. It opens memory for writing only if the kernel lets a process of the family
 //! write it through a mapping; otherwise it keeps the content at home and discards the copy that comes back.

@@ -36,7 +36,7 @@ pub struct Call {
     pub has_expired: bool,
     /// It maps a file to see what others write.
     pub shares_file: bool,
-    /// It removes such a mapping.
+    /// The call removes a shared mapping.
     pub unshares_file: bool,
 }
 

@@ -7,7 +7,7 @@ use migration::travel::pages::PAGE;
 
 use super::Guest;
 
-/// What a family has fetched, and what it may have.
+/// Compares the bytes that a family has fetched with its memory limit.
 #[derive(Debug, Default)]
 pub(super) struct Pressure {
     /// The family's memory limit in bytes.

@@ -32,7 +32,7 @@ struct Table(Arc<Mutex<HashMap<FileId, Lease>>>);
 #[derive(Debug)]
 struct Lease {
     file: Arc<File>,
-    /// It was released because a writer had waited until its deadline.
+    /// The lease was released because a writer had waited until its deadline.
     is_given_up: bool,
 }
 
