@@ -89,6 +89,12 @@ impl Leases {
         file.is_ok_and(|file| self.contains(identity(&file))) && is_open_for_writing(pid, fd)
     }
 
+    /// Whether any file has a lease, which writers would run into.
+    #[must_use]
+    pub fn has_leases(&self) -> bool {
+        !self.leased.is_empty()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.leased.is_empty() && self.polled.is_empty()
     }

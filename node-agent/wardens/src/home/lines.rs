@@ -185,6 +185,7 @@ impl HomeWarden {
                     self.staging.remove(&pid);
                     self.lines.begin_program(pid);
                     self.programs.add(pid, task);
+                    self.release_leases();
                 }
                 Effect::Opened(tid, descriptor) => {
                     for way in self.fold_ways_of(descriptor) {
@@ -199,6 +200,7 @@ impl HomeWarden {
                 }
                 Effect::Gone { pid } => {
                     self.staging.remove(&pid);
+                    self.release_leases();
                     self.gone.push(pid);
                     self.tell_of_ends();
                 }

@@ -83,6 +83,15 @@ impl HomeWarden {
         }
     }
 
+    /// A process has ended or called `exec`, and its mappings are gone.
+    pub(super) fn release_leases(&mut self) {
+        if self.leases().has_leases()
+            && let Some(deputy) = &mut self.deputy
+        {
+            deputy.release_unmapped_files();
+        }
+    }
+
     /// Handles SIGIO. The file may be one that the family had mapped only in a process that has ended since.
     pub(super) fn on_writer(&mut self) {
         if let Some(deputy) = &mut self.deputy {
