@@ -10,6 +10,7 @@ pub mod farm;
 pub mod harness;
 pub mod history;
 pub mod lab;
+pub mod migrator;
 pub mod programs;
 pub mod simulator;
 pub mod support;

@@ -11,7 +11,7 @@ use std::process::{Command, ExitStatus};
 use thiserror::Error;
 
 use crate::lab::{self, LabError};
-pub use directories::{generated, transparency};
+pub use directories::{address_space, generated, transparency};
 pub use lines::LinesProgram;
 
 /// A guest program. Each prints the same on every run and ends with the same status; what it checks is in its source.

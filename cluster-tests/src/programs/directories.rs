@@ -13,6 +13,14 @@ pub fn generated(directory: &Path) -> Result<PathBuf, ProgramError> {
     build("generated", "-O2", directory)
 }
 
+/// The one that changes its address space as seeds dictate, compiled into `directory`; its `main.c` has the usage.
+///
+/// # Errors
+/// [`ProgramError`].
+pub fn address_space(directory: &Path) -> Result<PathBuf, ProgramError> {
+    build("address_space", "-O1", directory)
+}
+
 /// The one that plays the case that its argument names, compiled into `directory`.
 ///
 /// # Errors

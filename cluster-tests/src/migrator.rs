@@ -1,0 +1,99 @@
+//! Migrations without a pause, for tests that check results and not whether each migration succeeds.
+#![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "for tests")]
+
+use std::collections::BTreeMap;
+use std::{env, fmt, fs};
+
+use tempfile::TempPath;
+
+use crate::lab::{self, Ground, Lab};
+
+/// A cluster of three nodes that run this build, or the `homing` that `HOMING_BINARY` names.
+#[derive(Debug)]
+pub struct Cluster {
+    /// The nodes. Programs are started at `n1`.
+    pub lab: Lab,
+    _binary: Option<TempPath>,
+}
+
+impl Cluster {
+    /// Starts the nodes and their agents.
+    #[must_use]
+    pub fn start(ground: Ground) -> Cluster {
+        let lab = Lab::new(ground, 3).unwrap();
+        let binary = env::var_os(BINARY_VARIABLE).map(|binary| {
+            // The nodes see no other directory of this machine.
+            let copy = lab::programs().unwrap().join(format!("{}-homing", std::process::id()));
+            fs::copy(binary, &copy).unwrap();
+            lab.nodes().iter().for_each(|node| node.play_version(copy.clone()));
+            TempPath::try_from_path(copy).unwrap()
+        });
+        lab.start_cluster().unwrap();
+        Cluster { lab, _binary: binary }
+    }
+
+    /// Migrates process `pid` of `n1` and counts the outcome. Returns whether it succeeded.
+    ///
+    /// Panics if `homing move` hangs.
+    pub fn migrate(&self, pid: u32, to: &str, tally: &mut Tally) -> bool {
+        let home = self.lab.node(1);
+        let moved = home.homing(&["move", &pid.to_string(), to]);
+        let moved = moved.unwrap_or_else(|error| panic!("{error}\n{}", self.diagnosis()));
+        if moved.code == 0 {
+            tally.migrations += 1;
+            return true;
+        }
+        let errors = String::from_utf8_lossy(&moved.errors);
+        if errors.contains("came home by itself") {
+            // Another thread may have ended the stay already.
+            let _ = home.end_stays();
+        }
+        let reason = errors.lines().filter(|line| !line.trim_start().starts_with("next:"));
+        let words = reason.flat_map(str::split_whitespace);
+        let words = words.map(|word| if word.contains(|c: char| c.is_ascii_digit()) { "N" } else { word });
+        *tally.failures.entry((moved.code, words.collect::<Vec<_>>().join(" "))).or_default() += 1;
+        false
+    }
+
+    /// The threads of every node with what they wait for, and the end of its logs.
+    #[must_use]
+    pub fn diagnosis(&self) -> String {
+        let nodes = self.lab.nodes().iter().map(|node| {
+            let threads = node.run(&["ps", "-eLo", "user,pid,ppid,tid,stat,wchan:28,args", "--cols", "180"]);
+            let threads = threads.map_or_else(|error| error.to_string(), |threads| threads.text());
+            let logs = node.run(&["sh", "-c", RECENT_LOGS]);
+            let logs = logs.map_or_else(|error| error.to_string(), |logs| logs.text());
+            format!("--- {}\n{threads}\n{logs}\n", node.name())
+        });
+        nodes.collect()
+    }
+}
+
+/// The outcomes of requests to migrate.
+#[derive(Debug, Default)]
+pub struct Tally {
+    /// Requests that succeeded.
+    pub migrations: usize,
+    /// The others, by exit code and by message without its numbers.
+    failures: BTreeMap<(i32, String), usize>,
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} migrations", self.migrations)?;
+        let mut failures = self.failures.iter();
+        failures.try_for_each(|((code, reason), count)| write!(f, "\n  {count} x exit code {code}: {reason}"))
+    }
+}
+
+/// The number in an environment variable, if that is set.
+#[must_use]
+pub fn number_from(variable: &str) -> Option<usize> {
+    let text = env::var(variable).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number")))
+}
+
+const BINARY_VARIABLE: &str = "HOMING_BINARY";
+
+/// Thousands of wardens leave a log each, and most of those are empty.
+const RECENT_LOGS: &str = "find /run/homing/wardens /var/log/homing.log -name '*.log' -size +0 -mmin -5 -exec tail -v -n 15 {} + || true";

@@ -1,0 +1,130 @@
+//! Programs generated from seeds change their address space while they are migrated without a pause.
+//!
+//! Each program checks its memory and its files against a model, and logs the result of every call. The log must equal that of
+//! a native run, which also shows that the model is right. `docs/contributing.md` lists the variables that select programs.
+#![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
+
+use std::env;
+use std::ops::Range;
+use std::process::ExitCode;
+use std::time::Instant;
+
+use cluster_tests::harness::Tests;
+use cluster_tests::lab::{Ground, Program, Running, User};
+use cluster_tests::migrator::{Cluster, Tally, number_from};
+use cluster_tests::programs::address_space;
+use cluster_tests::support::{PATIENCE, times};
+use tempfile::TempDir;
+
+fn main() -> ExitCode {
+    Tests::new().on(Ground::Namespaces, "memory_matches_its_model_under_constant_migration", compare).run()
+}
+
+fn compare(ground: Ground) {
+    let cluster = Cluster::start(ground);
+    let directory = TempDir::new().unwrap();
+    cluster.lab.node(1).install(&address_space(directory.path()).unwrap(), PROGRAM).unwrap();
+    let first = number_from("HOMING_SEED").unwrap_or(1);
+    let end = first + number_from("HOMING_PROGRAMS").unwrap_or(times(SHORT_COUNT, FULL_COUNT));
+    let (mut tally, mut different) = (Tally::default(), Vec::new());
+    for from in (first..end).step_by(BATCH) {
+        let seeds = from..(from + BATCH).min(end);
+        let native = run_natively(&cluster, &seeds);
+        let (migrated, failure) = run_migrating(&cluster, &seeds, &mut tally);
+        for (seed, (native, migrated)) in seeds.clone().zip(logs(&native).zip(logs(&migrated))) {
+            if native != migrated {
+                report(seed, native, migrated);
+                different.push(seed);
+            }
+        }
+        if let Some(failure) = failure {
+            let (seed, unfinished) = (from + logs(&migrated).count(), migrated.rsplit(END).next().unwrap());
+            panic!("program {seed} {failure}\n{unfinished}\n{tally}\n{}", cluster.diagnosis());
+        }
+        assert_eq!(logs(&migrated).count(), seeds.len());
+        println!(
+            "programs {first} to {}: {} migrations, {} differ",
+            seeds.end - 1,
+            tally.migrations,
+            different.len()
+        );
+        if different.len() >= DIFFERENCES_MAX {
+            break;
+        }
+    }
+    println!("{tally}");
+    assert!(different.is_empty(), "these programs differ from their native runs: {different:?}");
+}
+
+fn start(cluster: &Cluster, seeds: &Range<usize>, mode: &str) -> Running {
+    let classes = env::var("HOMING_CLASSES").unwrap_or_else(|_| "all".to_owned());
+    let args = [&seeds.start.to_string(), &seeds.len().to_string(), User::Worker.home(), &classes, mode];
+    let trace = env::var_os("HOMING_TRACE").map(|_| "trace");
+    cluster.lab.node(1).exec(&Program::new(PROGRAM).args(&args).args(trace.as_slice())).unwrap()
+}
+
+fn run_natively(cluster: &Cluster, seeds: &Range<usize>) -> String {
+    let finished = start(cluster, seeds, "native").finish(PATIENCE).unwrap();
+    assert_eq!(finished.code, 0, "natively: {}", String::from_utf8_lossy(&finished.errors));
+    let output = String::from_utf8(finished.output).unwrap();
+    assert_eq!(logs(&output).count(), seeds.len());
+    let wrong = logs(&output).find(|log| log.contains(WRONG));
+    assert!(wrong.is_none(), "the model does not describe this kernel:\n{}", wrong.unwrap());
+    output
+}
+
+/// Returns the output, and what went wrong if the process did not reach its end.
+fn run_migrating(cluster: &Cluster, seeds: &Range<usize>, tally: &mut Tally) -> (String, Option<String>) {
+    let mut running = start(cluster, seeds, "migrating");
+    let (mut output, mut progressed) = (Vec::new(), Instant::now());
+    let mut route = ROUTE.iter().cycle();
+    while !running.has_ended().unwrap() {
+        cluster.migrate(running.pid(), route.next().unwrap(), tally);
+        let now = running.output_so_far();
+        if now.len() > output.len() {
+            (output, progressed) = (now, Instant::now());
+        } else if progressed.elapsed() > PATIENCE {
+            // The process is killed on return.
+            let failure = format!("hangs or cannot leave home\n{}", cluster.diagnosis());
+            return (String::from_utf8_lossy(&output).into_owned(), Some(failure));
+        }
+    }
+    let finished = running.finish(PATIENCE).unwrap();
+    let errors = String::from_utf8_lossy(&finished.errors);
+    let failure = (finished.code != 0).then(|| format!("ended with {}: {errors}", finished.code));
+    (String::from_utf8_lossy(&finished.output).into_owned(), failure)
+}
+
+/// The logs of the programs that have ended.
+fn logs(output: &str) -> impl Iterator<Item = &str> {
+    output.split_inclusive(END).filter(|log| log.ends_with(END))
+}
+
+/// Prints a log up to its first difference.
+fn report(seed: usize, native: &str, migrated: &str) {
+    println!("program {seed} differs; repeat it with HOMING_SEED={seed} HOMING_PROGRAMS=1");
+    for (native, migrated) in native.lines().zip(migrated.lines()) {
+        if native != migrated {
+            return println!("  native:   {native}\n  migrated: {migrated}");
+        }
+        println!("            {native}");
+    }
+}
+
+const PROGRAM: &str = "/tmp/address_space";
+
+/// The last line of a program's log, and the mark of a line that reports a difference from the model.
+const END: &str = "end\n";
+const WRONG: &str = "WRONG";
+
+/// Mostly between guests, since programs wait while they are at home.
+const ROUTE: [&str; 5] = ["n2", "n3", "n2", "n3", "home"];
+
+const SHORT_COUNT: usize = 60;
+const FULL_COUNT: usize = 5000;
+
+/// Programs that one process runs, one after the other.
+const BATCH: usize = 100;
+
+/// No further batch is started after so many programs have differed.
+const DIFFERENCES_MAX: usize = 10;

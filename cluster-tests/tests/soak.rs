@@ -1,0 +1,156 @@
+//! Real multi-process work gives the same output as natively, and does not hang, while random processes of it are migrated
+//! without a pause.
+//!
+//! The workloads are the scripts in `programs/soak`. All of them run at once, each again and again, which also loads the machine.
+//! `docs/contributing.md` lists the variables that select workloads and the duration.
+#![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
+
+use cluster_tests::harness::Tests;
+use cluster_tests::lab::{Finished, Ground, LabNode, Program, Running, User};
+use cluster_tests::migrator::{Cluster, Tally, number_from};
+use cluster_tests::support::{Chance, PATIENCE, nobody_is_away, times, wait_for};
+
+fn main() -> ExitCode {
+    let name = "real_work_is_unchanged_by_constant_migration";
+    Tests::new().on_with(&NEEDS, Ground::Namespaces, name, soak).run()
+}
+
+fn soak(ground: Ground) {
+    let cluster = Cluster::start(ground);
+    let names = env::var("HOMING_WORKLOADS").unwrap_or_else(|_| WORKLOADS.to_owned());
+    let workloads: Vec<Workload> = thread::scope(|scope| {
+        let cluster = &cluster;
+        let prepare = |name| scope.spawn(move || Workload::prepare(cluster, name));
+        let threads: Vec<_> = names.split(',').map(prepare).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    });
+    let seconds = number_from("HOMING_SECONDS").unwrap_or(times(SHORT_SECONDS, FULL_SECONDS));
+    let deadline = Instant::now() + Duration::from_secs(seconds as u64);
+    let (mut chance, has_failed) = (Chance::new(), AtomicBool::new(false));
+    thread::scope(|scope| {
+        for workload in &workloads {
+            let (chance, has_failed) = (chance.split(), &has_failed);
+            scope.spawn(move || {
+                let _guard = SetOnPanic(has_failed);
+                workload.repeat(chance, || Instant::now() < deadline && !has_failed.load(Ordering::Relaxed));
+            });
+        }
+    });
+    wait_for("the end of all bodies and guest wardens", || nobody_is_away(&cluster.lab));
+}
+
+/// Lets the other workloads stop when one has failed.
+struct SetOnPanic<'a>(&'a AtomicBool);
+
+impl Drop for SetOnPanic<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_or(thread::panicking(), Ordering::Relaxed);
+    }
+}
+
+/// A script that is installed at `n1`, and the result of its native run.
+struct Workload<'a> {
+    cluster: &'a Cluster,
+    name: &'a str,
+    native: Finished,
+}
+
+impl<'a> Workload<'a> {
+    fn prepare(cluster: &'a Cluster, name: &'a str) -> Workload<'a> {
+        let home = cluster.lab.node(1);
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("programs/soak/{name}.sh"));
+        home.install(&source, &format!("/tmp/{name}.sh")).unwrap();
+        let [_, native] = ["prepare", "run"].map(|function| {
+            let finished = start(home, name, function).finish(SILENCE_MAX).unwrap();
+            assert_eq!(finished.code, 0, "{name}, natively: {}", describe(&finished));
+            finished
+        });
+        assert!(!native.output.is_empty(), "{name} prints nothing");
+        Workload { cluster, name, native }
+    }
+
+    /// Runs the workload again and again, and migrates its processes, as long as `continues` holds.
+    fn repeat(&self, mut chance: Chance, continues: impl Fn() -> bool) {
+        let (mut tally, mut rounds) = (Tally::default(), 0);
+        while continues() {
+            let finished = self.run(&mut chance, &mut tally, &continues);
+            rounds += 1;
+            assert!(
+                finished == self.native,
+                "{} differs in round {rounds}\nnative: {}\nmigrated: {}\n{tally}\n{}",
+                self.name,
+                describe(&self.native),
+                describe(&finished),
+                self.cluster.diagnosis()
+            );
+        }
+        println!("{}: {rounds} rounds, {tally}", self.name);
+        assert!(tally.migrations > 0, "no process of {} has migrated", self.name);
+    }
+
+    fn run(&self, chance: &mut Chance, tally: &mut Tally, continues: impl Fn() -> bool) -> Finished {
+        let home = self.cluster.lab.node(1);
+        let mut running = start(home, self.name, "run");
+        let (mut printed, mut progressed) = (0, Instant::now());
+        while !running.has_ended().unwrap() {
+            let pids = if continues() { processes(home, self.name) } else { Vec::new() };
+            if pids.is_empty() {
+                thread::sleep(POLL_INTERVAL);
+            } else {
+                self.cluster.migrate(pids[chance.below(pids.len())], NODES[chance.below(NODES.len())], tally);
+            }
+            let output = running.output_so_far();
+            if output.len() > printed {
+                (printed, progressed) = (output.len(), Instant::now());
+            }
+            assert!(
+                progressed.elapsed() < SILENCE_MAX,
+                "{} hangs after this output:\n{}\n{tally}\n{}",
+                self.name,
+                String::from_utf8_lossy(&output),
+                self.cluster.diagnosis()
+            );
+        }
+        running.finish(PATIENCE).unwrap_or_else(|error| panic!("{error}\n{}", self.cluster.diagnosis()))
+    }
+}
+
+/// Calls a function of a workload's script in the workload's directory.
+fn start(home: &LabNode, name: &str, function: &str) -> Running {
+    let script = format!("mkdir -p {0}; cd {0}; . /tmp/{name}.sh; {function}", directory(name));
+    home.exec(&Program::new("bash").args(&["-euo", "pipefail", "-c", &script])).unwrap()
+}
+
+fn directory(name: &str) -> String {
+    format!("{}/{name}", User::Worker.home())
+}
+
+/// The PIDs at `home` of the processes that work in a workload's directory.
+fn processes(home: &LabNode, name: &str) -> Vec<u32> {
+    let directory = directory(name);
+    let entries = fs::read_dir(format!("/proc/{}/root/proc", home.init_pid())).unwrap().flatten();
+    let ours = entries
+        .filter(|entry| fs::read_link(entry.path().join("cwd")).is_ok_and(|cwd| cwd.starts_with(&directory)));
+    ours.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+}
+
+fn describe(finished: &Finished) -> String {
+    format!("exit code {}\n{}\n{}", finished.code, finished.text(), String::from_utf8_lossy(&finished.errors))
+}
+
+const WORKLOADS: &str = "make,git,tar,pools,dlopen";
+const NEEDS: [&str; 6] = ["gcc", "git", "gzip", "make", "python3", "tar"];
+const NODES: [&str; 3] = ["home", "n2", "n3"];
+
+const SHORT_SECONDS: usize = 60;
+const FULL_SECONDS: usize = 30 * 60;
+
+/// A workload that prints nothing for so long hangs. Natively each prints several times a second.
+const SILENCE_MAX: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
