@@ -50,7 +50,8 @@ impl Cluster {
         }
         let reason = errors.lines().filter(|line| !line.trim_start().starts_with("next:"));
         let words = reason.flat_map(str::split_whitespace);
-        let words = words.map(|word| if word.contains(|c: char| c.is_ascii_digit()) { "N" } else { word });
+        let is_number = |word: &str| word.trim_start_matches('n').starts_with(|c: char| c.is_ascii_digit());
+        let words = words.map(|word| if is_number(word) { "N" } else { word });
         *tally.failures.entry((moved.code, words.collect::<Vec<_>>().join(" "))).or_default() += 1;
         false
     }
@@ -74,7 +75,7 @@ impl Cluster {
 pub struct Tally {
     /// Requests that succeeded.
     pub migrations: usize,
-    /// The others, by exit code and by message without its numbers.
+    /// The others, by exit code and by message without its numbers and node names.
     failures: BTreeMap<(i32, String), usize>,
 }
 

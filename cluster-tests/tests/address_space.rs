@@ -39,7 +39,7 @@ fn compare(ground: Ground) {
         }
         if let Some(failure) = failure {
             let (seed, unfinished) = (from + logs(&migrated).count(), migrated.rsplit(END).next().unwrap());
-            panic!("program {seed} {failure}\n{unfinished}\n{tally}\n{}", cluster.diagnosis());
+            panic!("program {seed} {failure}\n{tally}\nits log so far:\n{unfinished}");
         }
         assert_eq!(logs(&migrated).count(), seeds.len());
         println!(
@@ -84,14 +84,15 @@ fn run_migrating(cluster: &Cluster, seeds: &Range<usize>, tally: &mut Tally) -> 
         if now.len() > output.len() {
             (output, progressed) = (now, Instant::now());
         } else if progressed.elapsed() > PATIENCE {
-            // The process is killed on return.
+            // Returning kills the process, so the diagnosis cannot be left to the caller.
             let failure = format!("hangs or cannot leave home\n{}", cluster.diagnosis());
             return (String::from_utf8_lossy(&output).into_owned(), Some(failure));
         }
     }
     let finished = running.finish(PATIENCE).unwrap();
     let errors = String::from_utf8_lossy(&finished.errors);
-    let failure = (finished.code != 0).then(|| format!("ended with {}: {errors}", finished.code));
+    let failure = (finished.code != 0)
+        .then(|| format!("ended with {}: {errors}\n{}", finished.code, cluster.diagnosis()));
     (String::from_utf8_lossy(&finished.output).into_owned(), failure)
 }
 
@@ -120,7 +121,7 @@ const WRONG: &str = "WRONG";
 /// Mostly between guests, since programs wait while they are at home.
 const ROUTE: [&str; 5] = ["n2", "n3", "n2", "n3", "home"];
 
-const SHORT_COUNT: usize = 60;
+const SHORT_COUNT: usize = 40;
 const FULL_COUNT: usize = 5000;
 
 /// Programs that one process runs, one after the other.

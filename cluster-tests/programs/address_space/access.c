@@ -81,12 +81,15 @@ void check_page(size_t index)
         compare(index * PAGE, seen, PAGE, "load");
 }
 
-/* Checks all readable pages, and a sample of the others, since a signal takes long away from home. */
+/* Checks which pages are mapped. Loads all readable pages, and a sample of the others, since a signal takes long away from home. */
 void check_memory(void)
 {
     size_t first = below(PAGES);
 
     note("check all pages, from %zu", first);
+    for (size_t i = 0; i < PAGES; i++)
+        if ((msync(address(i), PAGE, MS_ASYNC) == 0) != (model->pages[i].is.kind != HOLE))
+            wrong("%s page %zu is %s", kind_name(&model->pages[i]), i, model->pages[i].is.kind == HOLE ? "mapped" : "missing");
     for (size_t i = first; i < first + PAGES; i++)
         if (is_readable(&model->pages[i % PAGES]) || one_in(8))
             check_page(i % PAGES);

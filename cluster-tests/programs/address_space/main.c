@@ -4,9 +4,9 @@
  * usage: address_space FIRST COUNT DIRECTORY CLASSES native|migrating [trace]
  *
  * Each program prints its log and the line "end". The log depends on the seed and on CLASSES alone; a line with "WRONG" reports a
- * difference from the model. CLASSES is a list such as "protect,remap" or "all,-fork". With "migrating", a program that is at
- * home waits every few steps until it is away again, unless its mappings keep it at home. With "trace" every line is written at
- * once, which shows where a program hangs or crashes.
+ * difference from the model. CLASSES lists the classes of operations that programs may use, as in "protect,remap" or "all,-fork";
+ * every program uses a class that has a "+". With "migrating", a program that is at home waits every few steps until it is away
+ * again, unless its mappings keep it at home. With "trace" every line is written at once, which shows where a program hangs.
  *
  * All programs run in one process, because a child that is at home would not migrate with its parent.
  */
@@ -41,6 +41,7 @@ static const struct {
     [DENIED_PROTECT] = {"denied_protect", 50},
     [REMAP] = {"remap", 60},
     [ADVISE] = {"advise", 60},
+    [FORK_ADVICE] = {"fork_advice", 60},
     [GUARDS] = {"guards", 15},
     [PRIVATE_FILES] = {"private_files", 85},
     [SHARED_FILES] = {"shared_files", 35},
@@ -78,7 +79,8 @@ static const struct {
     {pause_briefly, ALWAYS, 4},
     {protect, PROTECT, 8},
     {remap, REMAP, 10},
-    {advise, ADVISE, 10},
+    {advise, ADVISE, 8},
+    {advise_on_fork, FORK_ADVICE, 4},
     {guard, GUARDS, 6},
     {map_private_file, PRIVATE_FILES, 10},
     {map_shared_file, SHARED_FILES, 4},
@@ -107,7 +109,7 @@ static struct thread {
 
 static __thread struct thread *self;
 static unsigned long seed;
-static unsigned used_classes;
+static unsigned allowed_classes, forced_classes, used_classes;
 static bool is_migrating, is_traced;
 static pid_t first_process;
 
@@ -174,7 +176,9 @@ static void log_line(const char *prefix, const char *format, va_list arguments, 
 
 void note(const char *format, ...)
 {
-    LOG_LINE("", format, "");
+    /* A child logs differences only, so that one is the first line that a native run lacks. */
+    if (getpid() == first_process)
+        LOG_LINE("", format, "");
 }
 
 bool note_call(long result, const char *format, ...)
@@ -191,7 +195,7 @@ bool note_call(long result, const char *format, ...)
 
 void wrong(const char *format, ...)
 {
-    LOG_LINE("WRONG: ", format, "");
+    LOG_LINE(getpid() == first_process ? "WRONG: " : "WRONG in a child: ", format, "");
     if (getpid() != first_process) {
         flush(self);
         _exit(1);
@@ -249,6 +253,8 @@ static void *run_thread(void *thread)
             step();
             self->is_tied_to_home = is_tied_to_home();
         }
+        if (uses(FORK))
+            check_in_child();
         check_memory();
         munmap(model->arena, PAGES * PAGE);
         check_files();
@@ -259,7 +265,7 @@ static void *run_thread(void *thread)
     return NULL;
 }
 
-static void run_program(unsigned allowed_classes)
+static void run_program(void)
 {
     pthread_t second;
 
@@ -268,7 +274,7 @@ static void run_program(unsigned allowed_classes)
         threads[i].random = seed * THREADS_MAX + i;
     }
     self = &threads[0];
-    used_classes = 0;
+    used_classes = forced_classes & allowed_classes;
     for (int i = 0; i < CLASSES; i++)
         used_classes |= (unsigned)(below(100) < classes[i].percent) << i & allowed_classes;
     if (uses(THREADS) && pthread_create(&second, NULL, run_thread, &threads[1]) != 0)
@@ -281,26 +287,25 @@ static void run_program(unsigned allowed_classes)
     flush(&threads[1]);
 }
 
-static unsigned parse_classes(char *list)
+static void parse_classes(char *list)
 {
-    unsigned allowed = 0;
-
     for (char *name = strtok(list, ","); name; name = strtok(NULL, ",")) {
-        bool removes = *name == '-';
+        bool removes = *name == '-', forces = *name == '+';
+        const char *bare = name + (removes || forces);
         unsigned named = 0;
         for (int i = 0; i < CLASSES; i++)
-            if (strcmp(name + removes, classes[i].name) == 0 || strcmp(name + removes, "all") == 0)
+            if (strcmp(bare, classes[i].name) == 0 || strcmp(bare, "all") == 0)
                 named |= 1u << i;
         if (named == 0) {
-            fprintf(stderr, "%s is not a class of operations; use: all", name + removes);
+            fprintf(stderr, "%s is not a class of operations; use: all", bare);
             for (int i = 0; i < CLASSES; i++)
                 fprintf(stderr, ", %s", classes[i].name);
             fputc('\n', stderr);
             exit(2);
         }
-        allowed = removes ? allowed & ~named : allowed | named;
+        allowed_classes = removes ? allowed_classes & ~named : allowed_classes | named;
+        forced_classes |= forces ? named : 0;
     }
-    return allowed;
 }
 
 int main(int argc, char **argv)
@@ -310,13 +315,13 @@ int main(int argc, char **argv)
         return 2;
     }
     unsigned long first = strtoul(argv[1], NULL, 10), count = strtoul(argv[2], NULL, 10);
-    unsigned allowed_classes = parse_classes(argv[4]);
 
+    parse_classes(argv[4]);
     is_migrating = strcmp(argv[5], "migrating") == 0;
     is_traced = argc > 6;
     first_process = getpid();
     catch_faults();
     for (seed = first; seed < first + count; seed++)
-        run_program(allowed_classes);
+        run_program();
     return 0;
 }

@@ -230,9 +230,16 @@ void advise(void)
 {
     static const int advice[] = {
         MADV_DONTNEED, MADV_DONTNEED, MADV_DONTNEED, MADV_DONTNEED, MADV_FREE, MADV_WILLNEED, MADV_RANDOM, MADV_COLD,
-        MADV_PAGEOUT, MADV_POPULATE_READ, MADV_POPULATE_WRITE, MADV_DONTFORK, MADV_DOFORK, MADV_WIPEONFORK, MADV_KEEPONFORK,
-        MADV_DONTDUMP,
+        MADV_PAGEOUT, MADV_POPULATE_READ, MADV_POPULATE_WRITE, MADV_DONTDUMP,
     };
+    struct range range = any_range();
+
+    give_advice(advice[below(sizeof advice / sizeof *advice)], range);
+}
+
+void advise_on_fork(void)
+{
+    static const int advice[] = {MADV_DONTFORK, MADV_DOFORK, MADV_WIPEONFORK, MADV_KEEPONFORK};
     struct range range = any_range();
 
     give_advice(advice[below(sizeof advice / sizeof *advice)], range);

@@ -7,8 +7,8 @@
 
 /* Anonymous mmap, munmap, loads and stores belong to no class: every program has them. */
 enum class {
-    PROTECT, DENIED_PROTECT, REMAP, ADVISE, GUARDS, PRIVATE_FILES, SHARED_FILES, FILE_WRITES, FILE_REMAP, SHARED_MEMORY, MEMFD,
-    POINTERS, BAD_POINTERS, PARTIAL_BUFFERS, MAPS, FORK, THREADS, CLASSES
+    PROTECT, DENIED_PROTECT, REMAP, ADVISE, FORK_ADVICE, GUARDS, PRIVATE_FILES, SHARED_FILES, FILE_WRITES, FILE_REMAP,
+    SHARED_MEMORY, MEMFD, POINTERS, BAD_POINTERS, PARTIAL_BUFFERS, MAPS, FORK, THREADS, CLASSES
 };
 
 bool uses(enum class class);
@@ -29,7 +29,7 @@ long must(long result, const char *call);
 
 /* The operations. Each may do nothing if it finds nothing to work on. */
 void map_anonymous(void), map_private_file(void), map_shared_file(void), map_shared_memory(void), map_memfd(void);
-void unmap(void), protect(void), remap(void), advise(void), guard(void);
+void unmap(void), protect(void), remap(void), advise(void), advise_on_fork(void), guard(void);
 void load(void), store(void), check_in_child(void), check_maps(void);
 void write_file(void), resize_file(void), close_writer(void), check_file(void);
 void pass_pointer(void), pass_bad_pointer(void), pass_partial_buffer(void);
