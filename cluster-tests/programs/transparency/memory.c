@@ -82,6 +82,27 @@ CASE(guard_pages)
     EVERYWHERE SHOW(syscall(SYS_getrandom, pages + PAGE, 1, 0));
 }
 
+/* The same in mappings that a deputy keeps. Each stop removes one guard page, which must not come back. */
+CASE(guard_pages_in_files)
+{
+    int file = open("guarded", O_RDWR | O_CREAT, 0600), removed = 0;
+    char *mappings[2];
+
+    NEED(file >= 0 && ftruncate(file, 4 * PAGE) == 0);
+    mappings[0] = mmap(NULL, 4 * PAGE, READ_WRITE, MAP_PRIVATE, file, 0);
+    mappings[1] = memory(4 * PAGE, MAP_SHARED);
+    for (int i = 0; i < 2; i++)
+        SHOW(madvise(mappings[i], 4 * PAGE, 102));
+    EVERYWHERE {
+        for (int i = 0; i < 2; i++) {
+            for (int page = 0; page < 4; page++)
+                SHOW(syscall(SYS_getrandom, mappings[i] + page * PAGE, 1, 0));
+            SHOW(madvise(mappings[i] + removed * PAGE, PAGE, 103));
+        }
+        removed++;
+    }
+}
+
 CASE(advice_and_copies_at_fork)
 {
     char *wiped = memory(PAGE, MAP_PRIVATE), *missing = memory(PAGE, MAP_PRIVATE), *copied = memory(PAGE, MAP_PRIVATE);

@@ -62,6 +62,7 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("many_mappings", Moves),
     ("too_many_mappings", Stays("no more than 30,000")),
     ("guard_pages", Moves),
+    ("guard_pages_in_files", Moves),
     ("advice_and_copies_at_fork", Moves),
     ("advice_given_and_withdrawn", Moves),
     ("query_of_a_mapping", ComesHome("ioctl with PROCMAP_QUERY")),

@@ -87,8 +87,16 @@ pub(crate) fn guard(remote: &mut Remote<'_>, layout: &Layout) -> Result<(), Trac
     batch.run(remote)
 }
 
-/// `MADV_GUARD_INSTALL` (Linux 6.13), which the libc crate does not have yet.
+/// Removes the guard pages of a mapping that a deputy has kept, since the body may have removed them. `MADV_DONTNEED` does not.
+pub(crate) fn unguard(batch: &mut Batch, range: Range<u64>) {
+    if pagemap::guard() != 0 {
+        batch.attempt(libc::SYS_madvise, [range.start, range.end - range.start, GUARD_REMOVE, 0, 0, 0]);
+    }
+}
+
+/// `MADV_GUARD_INSTALL` and `MADV_GUARD_REMOVE` (Linux 6.13), which the libc crate does not have yet.
 const GUARD_INSTALL: u64 = 102;
+const GUARD_REMOVE: u64 = 103;
 
 /// Any machine lets a process map less.
 const RESERVATION_BYTES_MIN: u64 = 1 << 30;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use crate::arrive::body::settle;
-use crate::arrive::mappings::{drop_pages, guard};
+use crate::arrive::mappings::{drop_pages, guard, unguard};
 use crate::arrive::mend;
 use crate::arrive::relayout::{Held, Kind, plan};
 use crate::arrive::vessel::BuildError;
@@ -89,6 +89,7 @@ fn files_only(
         // Copies made while calls wrote to program memory at home; a locked mapping keeps them.
         let args = [start, end - start, libc::MADV_DONTNEED as u64, 0, 0, 0];
         batch.attempt(libc::SYS_madvise, args);
+        unguard(batch, start..end);
         held.push(Held { start, end, protection, kind: Kind::FromHome });
     }
     Ok(held)

@@ -156,6 +156,9 @@ impl Tracking {
             self.watch_all(layout);
         }
         let mut changes = Changes::default();
+        if phase == Phase::Still {
+            changes.guards = self.guards_in_files(layout)?;
+        }
         for vma in layout.vmas.iter().filter(|vma| !is_shared(vma)) {
             if phase == Phase::Running && vma.backing != Backing::Zero {
                 continue;
@@ -306,6 +309,20 @@ impl Tracking {
             content.remove(*page..page + PAGE);
         }
         Ok((content, guards))
+    }
+
+    /// The guard pages in mappings of files and of shared memory. Those of anonymous memory are found with its content.
+    fn guards_in_files(&self, layout: &Layout) -> Result<Vec<Run>, Errno> {
+        let mut guards = Vec::new();
+        if guard() == 0 {
+            return Ok(guards);
+        }
+        for vma in layout.vmas.iter().filter(|vma| vma.backing == Backing::Home || is_shared(vma)) {
+            let query = Query { any_of: guard(), ..Query::default() };
+            let regions = pagemap::scan(&self.pagemap, vma.start, vma.end, query)?;
+            runs(&mut guards, regions.iter().map(|region| region.start..region.end));
+        }
+        Ok(guards)
     }
 
     fn written_in(&self, vma: &Vma) -> Query<'static> {
