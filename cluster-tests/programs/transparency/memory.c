@@ -103,6 +103,25 @@ CASE(guard_pages_in_files)
     }
 }
 
+/* Truncation discards the written page beyond the new end and keeps the one before it. */
+CASE(private_pages_of_a_truncated_file)
+{
+    int file = open("truncated", O_RDWR | O_CREAT, 0600);
+    char *pages;
+
+    NEED(file >= 0 && ftruncate(file, 2 * PAGE) == 0);
+    pages = mmap(NULL, 2 * PAGE, READ_WRITE, MAP_PRIVATE, file, 0);
+    EVERYWHERE {
+        if (stop == 0) {
+            pages[0] = pages[PAGE] = 'w';
+            NEED(ftruncate(file, 1) == 0);
+        }
+        SHOW(pages[0]);
+    }
+    NEED(ftruncate(file, 2 * PAGE) == 0);
+    SHOW(pages[PAGE]);
+}
+
 CASE(advice_and_copies_at_fork)
 {
     char *wiped = memory(PAGE, MAP_PRIVATE), *missing = memory(PAGE, MAP_PRIVATE), *copied = memory(PAGE, MAP_PRIVATE);

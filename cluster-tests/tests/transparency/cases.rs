@@ -63,6 +63,7 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("too_many_mappings", Stays("no more than 30,000")),
     ("guard_pages", Moves),
     ("guard_pages_in_files", Moves),
+    ("private_pages_of_a_truncated_file", Moves),
     ("advice_and_copies_at_fork", Moves),
     ("advice_given_and_withdrawn", Moves),
     ("query_of_a_mapping", ComesHome("ioctl with PROCMAP_QUERY")),

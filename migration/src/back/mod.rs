@@ -4,3 +4,4 @@ pub mod homecoming;
 pub mod signals;
 pub mod staging;
 pub mod timeouts;
+pub mod truncated;

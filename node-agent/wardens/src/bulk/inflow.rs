@@ -146,7 +146,7 @@ impl Inflow {
     fn place(&self, pid: u32, runs: &[Run], data: &[u8]) -> io::Result<()> {
         let state = self.state.borrow();
         let target = state.targets.get(&pid).ok_or_else(|| io::Error::other("no mappings yet"))?;
-        target.as_ref().map_or(Ok(()), |target| place(target, runs, data))
+        target.as_ref().map_or(Ok(()), |target| place(pid, target, runs, data))
     }
 
     fn note_damage(&self, transfer: u64, pid: u32, runs: Vec<Run>) {

@@ -4,6 +4,7 @@ use std::io;
 
 use bytes::Bytes;
 use migration::back::staging::Piece;
+use migration::back::truncated;
 use migration::travel::packing;
 use migration::travel::pages::{self, Run};
 
@@ -13,8 +14,9 @@ use super::{PAGES_PER_BATCH, Target};
 ///
 /// # Errors
 /// When the process has no mapping there.
-pub(super) fn place(target: &Target, runs: &[Run], data: &[u8]) -> io::Result<()> {
+pub(super) fn place(pid: u32, target: &Target, runs: &[Run], data: &[u8]) -> io::Result<()> {
     match &target.staged {
+        None if target.uffd.is_none() => truncated::write_remaining(pid, &target.memory, runs, data),
         None => pages::write(&target.memory, target.uffd.as_ref(), runs, data),
         Some(pieces) => {
             let runs = staged(runs, pieces).ok_or_else(|| io::Error::other("no room is staged for them"))?;
