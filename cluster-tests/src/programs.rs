@@ -195,6 +195,8 @@ pub enum HostileProgram {
     Probes,
     /// Uses AVX registers all the time.
     Vectors,
+    /// Has as many threads, processes, mappings or bytes as it is told. Arguments: the kind, the amount.
+    Limits,
 }
 
 impl HostileProgram {
@@ -207,6 +209,7 @@ impl HostileProgram {
             HostileProgram::Sweep => "sweep",
             HostileProgram::Probes => "probes",
             HostileProgram::Vectors => "vectors",
+            HostileProgram::Limits => "limits",
         };
         compile(name, directory)
     }

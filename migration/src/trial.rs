@@ -29,6 +29,8 @@ pub struct Trial {
     pub leaves: Result<(), String>,
     /// Whether a body can be built here.
     pub comes: Result<(), String>,
+    /// The kernel does not let even a tracer write to read-only pages (`proc_mem.force_override=never`).
+    pub is_text_protected: bool,
 }
 
 /// Makes it. The caller must still have a single thread, and needs the rights of a warden.
@@ -41,7 +43,7 @@ pub fn make(groups: &Groups, filter: &[FilterInstruction]) -> Trial {
         Ok(waiter) => waiter,
         Err(error) => {
             let reason = in_words(&error);
-            return Trial { leaves: Err(reason.clone()), comes: Err(reason) };
+            return Trial { leaves: Err(reason.clone()), comes: Err(reason), is_text_protected: false };
         }
     };
     let taken = take_out(&waiter);
@@ -49,8 +51,13 @@ pub fn make(groups: &Groups, filter: &[FilterInstruction]) -> Trial {
         let built = build(&family, taken.as_ref().ok(), filter, &waiter);
         verdict(built)
     });
-    Trial { leaves: verdict(taken), comes }
+    let is_text_protected = taken.as_ref().is_err_and(|error| error.is::<ProtectedText>());
+    Trial { leaves: verdict(taken), comes, is_text_protected }
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot write to the code of a traced program")]
+struct ProtectedText(#[source] io::Error);
 
 /// Freezes a program and takes everything that it is.
 fn take_out(waiter: &Waiter) -> Result<ProcessImage, Box<dyn Error>> {
@@ -60,6 +67,7 @@ fn take_out(waiter: &Waiter) -> Result<ProcessImage, Box<dyn Error>> {
         let pid = child.id();
         let mut frozen = Frozen::new(pid, waiter)?;
         let taken = HealingArea::find_unused(&frozen).map_err(Into::into).and_then(|area| {
+            area.erase().map_err(ProtectedText)?;
             let layout = layout::read(pid, &Side::Home)?.0;
             Ok(capture(&mut frozen, layout, Access::Healing(&area), waiter)?)
         });

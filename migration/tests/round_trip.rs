@@ -155,8 +155,8 @@ fn without_a_place() {
 }
 
 fn trial() {
-    let Trial { leaves, comes } = migration::trial::make(&Groups::default(), &REFUSE_ALL);
-    assert_eq!((leaves, comes), (Ok(()), Ok(())));
+    let Trial { leaves, comes, is_text_protected } = migration::trial::make(&Groups::default(), &REFUSE_ALL);
+    assert_eq!((leaves, comes, is_text_protected), (Ok(()), Ok(()), false));
 }
 
 /// A static program whose one page of text is full to the last byte.

@@ -2,8 +2,7 @@
 //!
 //! An agent has it done beside its start, and a node that cannot build bodies says so before anybody waits for one.
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
@@ -117,10 +116,10 @@ pub fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-fn obstacles(Trial { leaves, comes }: Trial) -> Obstacles {
-    let hardened = (!may_write_anywhere()).then(|| Reason {
+fn obstacles(Trial { leaves, comes, is_text_protected }: Trial) -> Obstacles {
+    let hardened = is_text_protected.then(|| Reason {
         text: "the kernel lets nobody write to the code of programs, which moves need".into(),
-        fix: Some("boot without proc_mem.force_override, or with proc_mem.force_override=always".into()),
+        fix: Some("boot with proc_mem.force_override=ptrace".into()),
     });
     let reason =
         |text: String, what: &str| Reason { text: format!("{what}: {text}"), fix: Some(remedy().into()) };
@@ -144,15 +143,6 @@ fn remedy() -> &'static str {
     "see the other checks of `homing doctor` there"
 }
 
-/// Whether root may write to memory that is only to be read, by way of `/proc`: wardens put code into programs so. What is
-/// written here is what stands there.
-fn may_write_anywhere() -> bool {
-    static CONSTANT: [u8; 8] = *b"constant";
-    // Whoever may not open it lacks more than that.
-    let Ok(memory) = File::options().write(true).open("/proc/self/mem") else { return true };
-    memory.write_all_at(&CONSTANT, CONSTANT.as_ptr() as u64).is_ok()
-}
-
 /// How agents start it.
 pub const TRIAL_VERB: &str = "trial";
 
@@ -174,8 +164,11 @@ mod tests {
 
     #[test]
     fn each_failure_is_told_with_what_to_do() {
-        assert_eq!(obstacles(Trial { leaves: Ok(()), comes: Ok(()) }), Obstacles::default());
-        let found = obstacles(Trial { leaves: Ok(()), comes: Err("cannot make /proc the root".into()) });
+        let passed = Trial { leaves: Ok(()), comes: Ok(()), is_text_protected: false };
+        assert_eq!(obstacles(passed.clone()), Obstacles::default());
+        let hardened = obstacles(Trial { is_text_protected: true, ..passed.clone() });
+        assert!(hardened.coming.unwrap().fix.unwrap().ends_with("force_override=ptrace"));
+        let found = obstacles(Trial { comes: Err("cannot make /proc the root".into()), ..passed });
         assert_eq!(found.leaving, None);
         let Reason { text, fix } = found.coming.unwrap();
         assert_eq!(text, "it cannot build bodies: cannot make /proc the root");

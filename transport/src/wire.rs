@@ -132,6 +132,17 @@ pub fn decode_long<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     whole(bincode::serde::decode_from_slice(bytes, LONG_CONFIG), bytes)
 }
 
+/// Decodes a message that [`encode_long`] wrote, with the bounds of [`decode`] on its strings, lists and nesting.
+///
+/// # Errors
+/// As [`decode`].
+pub fn decode_long_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
+    if bytes.len() > LONG_BYTES_MAX {
+        return Err(WireError::TooLong);
+    }
+    whole(bincode::serde::seed_decode_from_slice(bounds::message::<T>(), bytes, LONG_CONFIG), bytes)
+}
+
 fn whole<T>(decoded: Result<(T, usize), DecodeError>, bytes: &[u8]) -> Result<T, WireError> {
     let (message, used) = decoded.map_err(WireError::Decode)?;
     match bytes.len() - used {

@@ -37,6 +37,7 @@ impl Home {
             ToWarden::Status
             | ToWarden::Partners
             | ToWarden::Split(_)
+            | ToWarden::Requirements { .. }
             | ToWarden::PeerGone { .. }
             | ToWarden::NodeGone { .. }
             | ToWarden::NodeAt { .. } => return,

@@ -38,7 +38,7 @@ print(answers.count(parent))
 
 const GO: &str = "/tmp/go";
 
-/// A connection has 4,096 streams at once.
-const THREADS: u32 = 4_500;
+/// A connection has 5,120 streams at once.
+const THREADS: u32 = 5_200;
 
 const PATIENCE: Duration = Duration::from_secs(300);

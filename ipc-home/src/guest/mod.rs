@@ -224,6 +224,12 @@ impl Guest {
         &self.processes
     }
 
+    /// Returns the number of threads of all processes.
+    #[must_use]
+    pub fn threads(&self) -> usize {
+        self.threads.len()
+    }
+
     /// Threads of one process.
     #[must_use]
     pub fn thread_count(&self, pid: u32) -> usize {

@@ -1,5 +1,6 @@
 //! Turning a vessel into a body: everything of the image that is not memory.
 
+use std::collections::HashMap;
 use std::fs;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
@@ -95,12 +96,14 @@ impl Body {
         let Work { remote, memory, .. } = work;
         let mut memory = memory;
         let mut leader = Some(remote.release()?);
+        let outer_tids = if image.threads.len() > 1 { outer_tids(outer)? } else { HashMap::new() };
         let mut threads = Vec::new();
         for thread in &image.threads {
             let task = if thread.tid == pid {
                 leader.take().ok_or(TraceError::Died(pid))?
             } else {
-                waiter.next(Running::attached(outer_tid(outer, thread.tid)?))?.0
+                let outer_tid = outer_tids.get(&thread.tid).ok_or(TraceError::Died(thread.tid))?;
+                waiter.next(Running::attached(*outer_tid))?.0
             };
             let remote = Remote::unfiltered(waiter, task, (&memory, foothold.code()))?;
             let mut work = Work { remote, memory, foothold };
@@ -190,15 +193,15 @@ impl FilterInstruction {
     }
 }
 
-/// The warden's number for a thread that the family's namespace calls `tid`.
-fn outer_tid(outer: u32, tid: u32) -> Result<u32, BuildError> {
-    for candidate in procfs::threads(outer)? {
-        let line = procfs::status_value(&format!("{outer}/task/{candidate}"), "NSpid")?;
-        if line.split_whitespace().last().and_then(|word| word.parse().ok()) == Some(tid) {
-            return Ok(candidate);
-        }
+/// Maps the thread IDs of a process in the family's namespace to those in the warden's.
+fn outer_tids(outer: u32) -> Result<HashMap<u32, u32>, BuildError> {
+    let mut tids = HashMap::new();
+    for outer_tid in procfs::threads(outer)? {
+        let line = procfs::status_value(&format!("{outer}/task/{outer_tid}"), "NSpid")?;
+        let tid = line.split_whitespace().last().and_then(|word| word.parse::<u32>().ok());
+        tids.extend(tid.map(|tid| (tid, outer_tid)));
     }
-    Err(TraceError::Died(tid).into())
+    Ok(tids)
 }
 
 const FILTER_AT: u64 = 64;

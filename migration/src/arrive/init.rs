@@ -151,10 +151,11 @@ fn family_user(map: &str) -> u32 {
     });
     let own = u64::from(std::process::id());
     let user = match last.max_by_key(|(_, end)| *end) {
-        Some((first, end)) if end < FAMILY_USERS + PIDS_MAX => {
+        Some((first, end)) if end < first.max(LOCAL_USERS_END) + PIDS_MAX => {
             end.saturating_sub(1 + own % SMALL_RANGE).max(first + 1)
         }
-        _ => FAMILY_USERS + own,
+        Some((first, end)) => FAMILY_USERS.clamp(first, end - PIDS_MAX) + own,
+        None => FAMILY_USERS + own,
     };
     u32::try_from(user).unwrap_or(u32::MAX - 1)
 }
@@ -197,8 +198,11 @@ fn serve_spawns(socket: BorrowedFd<'_>, stub: BorrowedFd<'_>) {
     }
 }
 
-/// Where the users of families begin: 2^20. Distributions give less than that to people, and more to nobody.
-const FAMILY_USERS: u64 = 1 << 20;
+/// Where the users of families begin: above SSSD's mapped IDs (up to 2,000,200,000), subordinate IDs and systemd's ranges for
+/// containers, and with all of them below systemd's foreign range and 2^31.
+const FAMILY_USERS: u64 = 0x7800_0000;
+/// Distributions give local accounts lower IDs.
+const LOCAL_USERS_END: u64 = 1 << 20;
 /// The kernel's own limit (`PID_MAX_LIMIT`).
 const PIDS_MAX: u64 = 1 << 22;
 /// Of users at the end of a small range.
@@ -212,7 +216,8 @@ mod tests {
     #[test]
     fn a_family_has_a_user_of_its_own() {
         let own = std::process::id();
-        assert_eq!(family_user("         0          0 4294967295\n"), (1 << 20) + own);
+        assert_eq!(family_user("         0          0 4294967295\n"), 2_013_265_920 + own);
+        assert_eq!(family_user("0 1000000 1000000000\n"), 1_000_000_000 - (1 << 22) + own);
         let small = family_user("0 100000 65536\n");
         assert!((61_000..65_536).contains(&small), "{small}");
         assert_eq!(family_user("0 1000 1\n"), 1);

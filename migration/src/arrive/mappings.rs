@@ -65,10 +65,10 @@ pub(crate) fn lock(batch: &mut Batch, layout: &Layout) {
     }
 }
 
-/// Makes pages as if they had never been written.
+/// Makes pages as if they had never been written, also in a deputy whose new mappings are locked by `mlockall`.
 pub(crate) fn drop_pages(batch: &mut Batch, gone: &[Run]) {
     for run in gone {
-        let args = [run.start, run.bytes() as u64, libc::MADV_DONTNEED as u64, 0, 0, 0];
+        let args = [run.start, run.bytes() as u64, libc::MADV_DONTNEED_LOCKED as u64, 0, 0, 0];
         batch.must("dropping pages", libc::SYS_madvise, args);
     }
 }

@@ -8,6 +8,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+use crate::arrive::huge_pages;
 use crate::arrive::mappings::{map, restore, stand_in};
 use crate::arrive::vessel::BuildError;
 use crate::process::batch::Batch;
@@ -44,6 +45,8 @@ fn make_anew(remote: &mut Remote<'_>, pid: u32, vma: &Vma) -> Result<(), BuildEr
     for region in regions.map_err(BuildError::Descriptor)? {
         pages::push(&mut runs, region.start, region.end);
     }
+    let is_sparse = runs.iter().map(|run| run.bytes() as u64).sum::<u64>() < vma.len() / 2;
+    let huge_pages = if is_sparse { huge_pages::switch_off(remote)? } else { None };
     for batch in pages::batches(&runs, PAGES_AT_ONCE) {
         let data = pages::read(pid, &memory, &batch)?;
         let mut rest = &data[..];
@@ -54,6 +57,9 @@ fn make_anew(remote: &mut Remote<'_>, pid: u32, vma: &Vma) -> Result<(), BuildEr
         }
     }
     let mut batch = Batch::default();
+    if let Some(restore) = huge_pages {
+        batch.attempt(libc::SYS_prctl, restore);
+    }
     batch.must("moving mended memory", libc::SYS_mremap, moving(at, vma.len(), vma.start));
     restore(&mut batch, vma);
     Ok(batch.run(remote)?)

@@ -4,6 +4,7 @@ mod advice;
 pub mod body;
 pub(crate) mod confinement;
 pub mod groups;
+pub(crate) mod huge_pages;
 pub mod init;
 pub(crate) mod mappings;
 pub(crate) mod mend;

@@ -8,9 +8,9 @@ use std::os::unix::fs::FileExt;
 use crate::arrive::confinement::confine;
 use crate::arrive::init::FamilyInit;
 use crate::arrive::mappings::{advise, drop_pages, guard, map};
-use crate::arrive::mend;
 use crate::arrive::relayout::{Held, plan};
 use crate::arrive::sharing::SharedMemory;
+use crate::arrive::{huge_pages, mend};
 use crate::cpu::Unfit;
 use crate::leave::freeze::FrozenThread;
 use crate::process::batch::Batch;
@@ -151,8 +151,8 @@ impl Vessel {
         let is_known =
             |vma: &Vma| before.get(before.partition_point(|known| known.start < vma.start)) == Some(vma);
         layout.vmas.iter().filter(|vma| !is_known(vma)).for_each(|vma| advise(&mut batch, vma));
-        drop_pages(&mut batch, gone);
         batch.run(&mut remote)?;
+        empty(&mut remote, &layout, gone)?;
         new.iter().filter(|vma| vma.backing == Backing::Home).try_for_each(|vma| watch(&self.uffd, vma))?;
         if still {
             mend::whole(&mut remote, self.outer, &layout)?;
@@ -160,6 +160,19 @@ impl Vessel {
         }
         self.layout = layout;
         self.leader = remote.release()?;
+        Ok(self)
+    }
+
+    /// Keeps these pages of a new vessel empty when their neighbours are written.
+    ///
+    /// # Errors
+    /// When the process dies.
+    pub fn keep_empty(mut self, waiter: &Waiter, holes: &[Run]) -> Result<Vessel, BuildError> {
+        if !holes.is_empty() {
+            let mut remote = Remote::trapping(waiter, self.leader, self.foothold.code())?;
+            empty(&mut remote, &self.layout, holes)?;
+            self.leader = remote.release()?;
+        }
         Ok(self)
     }
 
@@ -187,6 +200,14 @@ impl Vessel {
         // One that is gone already needs no end.
         let _ = pidfd::send_signal(self.pidfd.as_fd(), libc::SIGKILL);
     }
+}
+
+/// Drops these pages, and keeps a huge page from filling them.
+fn empty(remote: &mut Remote<'_>, layout: &Layout, holes: &[Run]) -> Result<(), TraceError> {
+    huge_pages::prevent(remote, layout, holes)?;
+    let mut batch = Batch::default();
+    drop_pages(&mut batch, holes);
+    batch.run(remote)
 }
 
 /// Maps one VMA, from whatever it is.

@@ -1,5 +1,6 @@
 //! The return: a deputy becomes the plain program again, in the mappings that it never gave up.
 
+use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
@@ -7,10 +8,10 @@ use std::os::unix::fs::FileExt;
 
 use crate::arrive::body::settle;
 use crate::arrive::mappings::{drop_pages, guard, unguard};
-use crate::arrive::mend;
 use crate::arrive::relayout::{Held, Kind, plan};
 use crate::arrive::vessel::BuildError;
 use crate::arrive::work::Work;
+use crate::arrive::{huge_pages, mend};
 use crate::back::signals;
 use crate::back::staging::Staging;
 use crate::leave::deputize::ShadowThread;
@@ -39,6 +40,7 @@ pub fn lay_out(
     staging: &mut Staging,
     waiter: &Waiter,
 ) -> Result<Stopped, BuildError> {
+    staging.check(layout)?;
     let mut remote = Remote::trapping(waiter, leader, foothold.code())?;
     let (mut batch, mut new) = (Batch::default(), Vec::new());
     let held = files_only(pid, &mut batch, foothold, staging)?;
@@ -51,8 +53,9 @@ pub fn lay_out(
         new.push(vma);
     }
     batch.run(&mut remote)?;
-    staging.place(&mut remote, &new)?;
+    staging.place(&mut remote, layout, &new)?;
     staging.clear(&mut remote)?;
+    huge_pages::prevent(&mut remote, layout, gone)?;
     let mut drops = Batch::default();
     drop_pages(&mut drops, gone);
     drops.run(&mut remote)?;
@@ -109,6 +112,7 @@ pub fn let_go(
     let open =
         || -> io::Result<File> { OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem")) };
     signals::put_ahead(&mut image)?;
+    let indices: HashMap<u32, usize> = image.threads.iter().map(|thread| thread.tid).zip(0..).collect();
     let mut settled = Vec::new();
     for ShadowThread { tid, task } in shadows {
         let remote = Remote::trapping(waiter, task, foothold.code())?;
@@ -116,8 +120,7 @@ pub fn let_go(
         if tid == pid {
             work.process(&image, signals::kept_actions(&image)?)?;
         }
-        let thread =
-            image.threads.iter_mut().find(|thread| thread.tid == tid).ok_or(TraceError::Died(tid))?;
+        let thread = &mut image.threads[*indices.get(&tid).ok_or(TraceError::Died(tid))?];
         signals::take_later(&mut work, thread)?;
         work.thread(pid, thread)?;
         let (task, _) = settle(work, thread)?;

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 
 use crate::cpu::tiles;
 use crate::leave::freeze::{Frozen, FrozenThread};
+use crate::leave::timers;
 use crate::leave::waits::settle_call;
 use crate::process::landing::HealingArea;
 use crate::process::remote::Remote;
@@ -144,13 +145,7 @@ impl Injected<'_> {
         if self.scratch == 0 {
             self.scratch = scratch::map(remote, self.memory)?;
         }
-        for which in [libc::ITIMER_VIRTUAL, libc::ITIMER_PROF] {
-            let args = [which as u64, self.scratch, 0, 0, 0, 0];
-            remote.must("reading a timer", libc::SYS_getitimer, args)?;
-            let mut raw = [0; 32];
-            self.read(&mut raw)?;
-            self.has_timer |= raw[16..] != [0; 16];
-        }
+        self.has_timer = timers::any_runs(remote, self.memory, self.scratch)?;
         if let Some(args) = tiles::question(self.scratch) {
             remote.must("reading which registers are permitted", libc::SYS_arch_prctl, args)?;
             let mut word = [0; 8];

@@ -3,6 +3,7 @@
 //! The deputy keeps its pid, files and file mappings; its private memory is given back. After this it has no code of
 //! its own any more: it dies with its warden.
 
+use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 
@@ -43,6 +44,7 @@ pub fn deputize(
     let pid = frozen.pid;
     let open =
         || -> io::Result<File> { OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem")) };
+    let images: HashMap<u32, _> = image.threads.iter().map(|seen| (seen.tid, seen)).collect();
     let mut shadows = Vec::new();
     let mut uncaught = Vec::new();
     for (index, thread) in frozen.threads.into_iter().enumerate() {
@@ -60,7 +62,7 @@ pub fn deputize(
         let tid = task.tid();
         let remote = Remote::trapping(waiter, task, foothold.code())?;
         let mut work = Work { remote, memory: open()?, foothold };
-        let seen = image.threads.iter().find(|seen| seen.tid == tid).ok_or(TraceError::Died(tid))?;
+        let seen = images.get(&tid).ok_or(TraceError::Died(tid))?;
         work.unregister(seen.rseq, seen.robust.0 != 0)?;
         map_slot(&mut work.remote, foothold, u32::try_from(index).unwrap_or(u32::MAX))?;
         if index == 0 {

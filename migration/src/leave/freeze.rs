@@ -1,5 +1,6 @@
 //! Stopping every thread of a process, and letting all of them go again.
 
+use std::collections::HashSet;
 use std::io;
 use std::time::Duration;
 
@@ -97,8 +98,9 @@ impl Frozen {
     fn stop_new_threads(&mut self, waiter: &Waiter) -> Result<usize, FreezeError> {
         let pid = self.pid;
         let mut seized = Vec::new();
+        let stopped: HashSet<u32> = self.threads.iter().map(|thread| thread.task.tid()).collect();
         for tid in procfs::threads(pid).map_err(|error| FreezeError::Threads(pid, error))? {
-            if self.threads.iter().any(|thread| thread.task.tid() == tid) {
+            if stopped.contains(&tid) {
                 continue;
             }
             // Without options: were a process or thread born between here and the stop, it would be traced as well, and

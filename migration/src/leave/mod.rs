@@ -7,6 +7,7 @@ pub mod freeze;
 pub mod obstacles;
 pub(crate) mod segments;
 pub mod sharers;
+pub mod timers;
 mod twins;
 pub mod unused;
 pub mod waits;

@@ -1,5 +1,6 @@
 //! What keeps a whole process from being moved, besides its mappings; looked up without stopping it.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -57,9 +58,12 @@ fn same_memory(twin: u32) -> String {
 fn own(pid: u32) -> io::Result<Vec<String>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
-    if procfs::status_value(&task, "Seccomp")? != "0" {
-        reasons.push("it has a seccomp filter of its own; start it without its sandbox".to_owned());
-    }
+    let threads = procfs::threads(pid)?;
+    // A thread that has ended holds nothing.
+    let statuses =
+        threads.iter().filter_map(|tid| procfs::text(format!("/proc/{pid}/task/{tid}/status")).ok());
+    let of_threads: BTreeSet<&str> = statuses.flat_map(|status| of_thread(&status)).collect();
+    reasons.extend(of_threads.into_iter().map(str::to_owned));
     if is_32_bit(pid) {
         reasons.push("it is a 32-bit program; only 64-bit ones can be moved".to_owned());
     }
@@ -77,7 +81,7 @@ fn own(pid: u32) -> io::Result<Vec<String>> {
     if procfs::state(&format!("{task}/task/{task}"))? == 'Z' {
         reasons.push("its first thread has ended, and others go on".to_owned());
     }
-    let count = procfs::threads(pid)?.len();
+    let count = threads.len();
     if count > SLOTS_MAX as usize {
         reasons.push(format!("it has {count} threads; no more than {SLOTS_MAX} can be moved"));
     }
@@ -91,6 +95,24 @@ fn own(pid: u32) -> io::Result<Vec<String>> {
         );
     }
     Ok(reasons)
+}
+
+/// Returns the obstacles that each thread has by itself, from its `status` file.
+fn of_thread(status: &str) -> Vec<&'static str> {
+    let value = |key| procfs::parse_status(status, key).unwrap_or_default();
+    let mut reasons = Vec::new();
+    if !matches!(value("Seccomp"), "" | "0") {
+        reasons.push("it has a seccomp filter of its own; start it without its sandbox");
+    }
+    if value("x86_Thread_features").split_whitespace().any(|feature| feature == "shstk") {
+        reasons.push("it uses a shadow stack; start it with GLIBC_TUNABLES=glibc.cpu.hwcaps=-SHSTK");
+    }
+    reasons
+}
+
+/// Returns whether a process has a userfaultfd open.
+pub(crate) fn has_userfaultfd(pid: u32) -> bool {
+    opened(pid).iter().any(|path| path.as_os_str() == "anon_inode:[userfaultfd]")
 }
 
 /// Whether its children will have process numbers in another namespace.
@@ -205,6 +227,17 @@ mod tests {
         sleeper.kill().expect("an end");
         sleeper.wait().expect("its end");
         assert_eq!(found, Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_shadow_stack_holds_a_thread_only_if_it_is_enabled() {
+        let status = |enabled| {
+            format!(
+                "Seccomp:\t0\nx86_Thread_features:\t{enabled}\nx86_Thread_features_locked:\tshstk wrss \n"
+            )
+        };
+        assert_eq!(of_thread(&status("")), [""; 0]);
+        assert!(of_thread(&status("shstk "))[0].contains("shadow stack"));
     }
 
     #[test]

@@ -57,7 +57,7 @@ impl Transfer {
 
 fn encoded<T: Serialize>(seed: u64, message: &T) -> Result<u64, WireError> {
     let mut bytes = Vec::new();
-    wire::encode(message, &mut bytes)?;
+    wire::encode_long(message, &mut bytes)?;
     Ok(XxHash3_64::oneshot_with_seed(seed, &bytes))
 }
 

@@ -14,6 +14,13 @@ pub struct FamilyImage {
     pub processes: Vec<ProcessImage>,
 }
 
+impl FamilyImage {
+    /// Returns the threads of all processes.
+    pub fn threads(&self) -> impl Iterator<Item = &ThreadImage> {
+        self.processes.iter().flat_map(|process| &process.threads)
+    }
+}
+
 /// One process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessImage {
@@ -263,6 +270,7 @@ pub struct ThreadImage {
     /// `orig_rax`, and the kernel does it when the thread goes on.
     pub registers: Registers,
     /// The XSAVE area.
+    #[serde(with = "transport::wire::bytes")]
     pub xstate: Vec<u8>,
     /// Blocked signals.
     pub mask: u64,

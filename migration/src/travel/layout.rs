@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use crate::addresses::{FOOTHOLD_STEP, FOOTHOLDS};
 use crate::arrive::sharing::{self, SharedMemory};
-use crate::leave::segments;
+use crate::leave::{obstacles, segments};
 use crate::process::scratch;
 use crate::procfs::{self, MapLine};
 use crate::travel::image::{Advice, Backing, Hints, Layout, SpecialVma, Vma};
@@ -86,6 +86,10 @@ pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<Tie>)> {
         let vma = classify(pid, &map, &flags, side, &mut ties);
         layout.vmas.push(vma);
     }
+    if ties.iter().any(|tie| tie.reason == WATCHED) && !obstacles::has_userfaultfd(pid) {
+        ties.retain(|tie| tie.reason != WATCHED);
+        ties.push(Tie { mapping: "its memory".to_owned(), reason: WATCHED_FROM_OUTSIDE });
+    }
     if let Side::Guest { special, .. } = side {
         layout.special.clone_from(special);
     } else if layout.vmas.len() > MAPPINGS_MAX {
@@ -119,10 +123,12 @@ fn classify(
         tie("writable memory shared with a file");
     } else if has("io") || has("pf") {
         tie("memory of a device");
+    } else if has("ss") {
+        tie("a shadow stack");
     } else if has("sl") {
         tie("sealed: it could not be put in place again at home");
     } else if (has("um") || has("uw") && *side == Side::Home) && !matches!(side, Side::Guest { .. }) {
-        tie("watched by the program's own userfaultfd");
+        tie(WATCHED);
     }
     let from_home = match side {
         Side::Home | Side::HomeTracked => map.inode != 0,
@@ -183,6 +189,10 @@ pub(crate) fn free_range_beside(layout: &Layout, taken: &Range<u64>, bytes: u64)
             && layout.special.iter().all(|vma| is_free(vma.start, vma.end))
     })
 }
+
+const WATCHED: &str = "watched by the program's own userfaultfd";
+const WATCHED_FROM_OUTSIDE: &str =
+    "watched by another process's userfaultfd, as during another move; try again after that";
 
 /// So many fit one message between nodes, beside the rest of a process.
 const MAPPINGS_MAX: usize = 30_000;

@@ -2,6 +2,7 @@
 
 pub mod digest;
 pub mod handoff;
+mod holes;
 pub mod image;
 pub mod layout;
 pub mod packing;

@@ -137,15 +137,24 @@ pub fn batches(runs: &[Run], pages_max: u32) -> impl Iterator<Item = Vec<Run>> {
 /// # Errors
 /// When the process is gone, or a page is not there any more.
 pub fn read(pid: u32, memory: &File, runs: &[Run]) -> io::Result<Vec<u8>> {
+    // The fast way obeys the protection; memory that the program itself may not read goes the other way.
+    gather(runs, |start, part| procvm::read(pid, start, part).or_else(|_| memory.read_exact_at(part, start)))
+}
+
+/// Reads the pages of a batch through `/proc/PID/mem` alone, which never waits for a userfaultfd.
+///
+/// # Errors
+/// As [`read`].
+pub fn read_forced(memory: &File, runs: &[Run]) -> io::Result<Vec<u8>> {
+    gather(runs, |start, part| memory.read_exact_at(part, start))
+}
+
+fn gather(runs: &[Run], read: impl Fn(u64, &mut [u8]) -> io::Result<()>) -> io::Result<Vec<u8>> {
     let mut data = vec![0; runs.iter().map(Run::bytes).sum()];
     let mut at = 0;
     for run in runs {
-        let part = &mut data[at..at + run.bytes()];
+        read(run.start, &mut data[at..at + run.bytes()])?;
         at += run.bytes();
-        // The fast way obeys the protection; memory that the program itself may not read goes the other way.
-        if procvm::read(pid, run.start, part).is_err() {
-            memory.read_exact_at(part, run.start)?;
-        }
     }
     Ok(data)
 }

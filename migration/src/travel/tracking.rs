@@ -21,6 +21,7 @@ use crate::sys::{
     Errno, pagemap::FILE, pagemap::PRESENT, pagemap::SWAPPED, pagemap::WRITTEN, pagemap::ZERO,
     pagemap::guard, pagemap::without_guards,
 };
+use crate::travel::holes;
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages::{Changed, PAGE, Run, push};
 use crate::travel::reports::Reports;
@@ -42,6 +43,8 @@ pub struct Changes {
     pub send: Vec<Run>,
     /// Pages that were sent and hold nothing any more.
     pub gone: Vec<Run>,
+    /// One empty page of each block of 2 MiB that gets its first pages now and is not filled: it must not become a huge page.
+    pub holes: Vec<Run>,
     /// Of a process that stands still: pages that fault, as the program wants it.
     pub guards: Vec<Run>,
 }
@@ -172,6 +175,9 @@ impl Tracking {
             }
             let (mut content, guards) = self.content(vma)?;
             runs(&mut changes.send, content.iter().flat_map(|part| without(&self.current, part)));
+            if vma.backing != Backing::Home {
+                holes::find(&mut changes.holes, vma, &content, &self.there);
+            }
             if phase == Phase::Still {
                 // What faults has no content any more, and needs no word of it.
                 content.extend(guards.iter().cloned());

@@ -51,7 +51,7 @@ pub struct Process {
     pub tracer: u32,
     /// True between its death and its parent's `wait`.
     pub zombie: bool,
-    /// Kernel threads have no memory of their own and never move.
+    /// It has no memory and never moves: a kernel thread, or a process in its exit.
     pub kernel: bool,
 }
 
@@ -93,6 +93,15 @@ pub fn process(pid: u32) -> Option<Process> {
 pub fn process_of(pid: u32, stat: &str) -> Option<Process> {
     let status = procfs::text(format!("/proc/{pid}/status")).ok()?;
     parse(pid, stat, &status)
+}
+
+/// Returns whether a process is gone, a zombie, or so far into its exit that it has no memory any more.
+#[must_use]
+pub fn has_ended(pid: u32) -> bool {
+    const PF_KTHREAD: u64 = 0x0020_0000;
+    const FLAGS_FIELD: usize = 9;
+    let is_kernel_thread = || procfs::stat_field(pid, FLAGS_FIELD).is_ok_and(|flags| flags & PF_KTHREAD != 0);
+    process(pid).is_none_or(|process| process.zombie || process.kernel && !is_kernel_thread())
 }
 
 /// `/proc/PID/stat`. As long as it says the same, the process has had less than one clock tick of a processor.

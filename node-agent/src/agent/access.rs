@@ -65,6 +65,9 @@ pub(super) fn find(
             .next("list what there is: homing ps --all")
     };
     let process = proc::process(pid).filter(|process| !process.zombie).ok_or_else(missing)?;
+    if process.kernel && proc::has_ended(pid) {
+        return Err(missing());
+    }
     if process.kernel {
         return Err(Failure::new(ExitCode::Refused, what(), format!("{} is a kernel thread", process.comm)));
     }

@@ -31,7 +31,7 @@ mod talk;
 mod udp_ports;
 
 pub(super) use news::Homecoming;
-pub(super) use talk::{Conversation, WardenError, is_served, partners, status, tell};
+pub(super) use talk::{Conversation, WardenError, is_served, partners, requirements, status, tell};
 pub(super) use udp_ports::{NoUdpPorts, UdpPorts};
 
 /// What this node's wardens are started with.

@@ -118,6 +118,7 @@ impl Lone {
                             | ToWarden::NodeGone { .. }
                             | ToWarden::NodeAt { .. }
                             | ToWarden::Split(_)
+                            | ToWarden::Requirements { .. }
                             | ToWarden::Partners => return,
                         };
                         let Some(answer) = &answers[index] else { return };

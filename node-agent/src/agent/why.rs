@@ -2,21 +2,23 @@
 
 use futures::future::join_all;
 use machine::exit::{ExitCode, Failure};
-use machine::proc::Process;
+use machine::proc::{self, Process};
 use tokio::join;
 use tokio::time::{Instant, timeout_at};
 use transport::NodeId;
 use transport::endpoint::Connection;
 use transport::text::Text;
-use wardens::control::{FromWarden, Offer, ToWarden};
+use wardens::control::{FromWarden, Offer, Requirements, ToWarden};
 
 use super::access;
+use super::moves::limits;
 use super::nursery::{Nursery, WardenError};
 use super::peers::passage::{self, try_way};
 use super::peers::{self, Peers};
 use super::programs::Programs;
 use super::protocol::{PeerRequest, PeerResponse};
 use crate::api::{Gain, NodeAnswer, Passage, Reason, Response, WhyReport};
+use crate::mover::limits::Limits;
 use crate::mover::{PREPARE_MAX, Refusal};
 
 /// What is to be found out.
@@ -37,6 +39,7 @@ struct Asked {
     name: String,
     connection: Result<Connection, Refusal>,
     echoes: bool,
+    limits: Limits,
 }
 
 impl Question {
@@ -57,6 +60,7 @@ impl Question {
             name: member.name.clone(),
             connection: peers.connection(member.id),
             echoes: peers.echoes(member.id),
+            limits: limits::known(peers, member.id),
         });
         let nodes = nodes.collect();
         let checks = [
@@ -93,24 +97,25 @@ impl Question {
 /// Asks the warden, then all nodes at once.
 pub(super) async fn explain(nursery: &Nursery, question: Question) -> Response {
     let Question { mut report, first, body_bytes, nodes, gains } = question;
-    let mut offer = match timeout_at(Instant::now() + PREPARE_MAX, prepare(nursery, first)).await {
-        Ok(Ok(Ok(offer))) => offer,
-        Ok(Ok(Err(reasons))) => {
+    let all_limits: Vec<Limits> = nodes.iter().map(|node| node.limits).collect();
+    let (mut offer, requirements) = match prepare(nursery, first, &all_limits).await {
+        Ok(Ok(prepared)) => prepared,
+        Ok(Err(reasons)) => {
             report.holds.extend(reasons.into_iter().map(|text| Reason { text: text.into(), fix: None }));
             return Response::Why(report);
         }
-        Ok(Err(error)) => return failed(&report, &error.line()),
-        Err(_) => return failed(&report, &WardenError::Late.line()),
+        Err(error) => return failed(&report, &error.line()),
     };
     offer.needs.memory_bytes = offer.needs.memory_bytes.max(body_bytes);
-    let answers = nodes.into_iter().map(async |Asked { id, name, connection, echoes }| {
+    let answers = nodes.into_iter().map(async |Asked { id, name, connection, echoes, limits: known }| {
         let reasons = match connection {
             Err(refusal) => vec![refusal.reason()],
             Ok(connection) => {
                 let (refusals, (passage, _)) =
                     join!(check(&connection, &offer), try_way(nursery, id, (&connection, echoes)));
                 let shut = (passage == Passage::Shut).then(|| passage::shut(&nursery.ports));
-                refusals.iter().map(Refusal::reason).chain(shut).collect()
+                let beyond = limits::check(&connection, known, &offer.needs, requirements).await;
+                refusals.iter().chain(&beyond).map(Refusal::reason).chain(shut).collect()
             }
         };
         NodeAnswer { node: name, reasons, gain: None }
@@ -137,23 +142,36 @@ async fn check(connection: &Connection, offer: &Offer) -> Vec<Refusal> {
 /// Reasons of one node that are shown.
 const REFUSALS_MAX: usize = 16;
 
-/// What the warden says: an offer, or the reasons why there is none.
+/// What the warden says: an offer with what it requires of these nodes, or the reasons why there is none.
 async fn prepare(
     nursery: &Nursery,
     (pid, start_ticks): (u32, u64),
-) -> Result<Result<Offer, Vec<Text>>, WardenError> {
-    let mut conversation = nursery.home_warden(pid, start_ticks, Instant::now() + PREPARE_MAX).await?;
-    conversation.tell(&ToWarden::Prepare).await?;
-    match conversation.hear().await? {
-        FromWarden::Offer(offer) => Ok(Ok(offer)),
-        FromWarden::Refused(reasons) => Ok(Err(reasons)),
-        FromWarden::Failed { reason, .. } => Err(WardenError::Ended(reason.into())),
-        _ => Err(WardenError::Nonsense),
-    }
+    nodes: &[Limits],
+) -> Result<Result<(Offer, Requirements), Vec<Text>>, WardenError> {
+    let mut deadline = Instant::now() + PREPARE_MAX;
+    let asked = async {
+        let mut conversation = nursery.home_warden(pid, start_ticks, deadline).await?;
+        conversation.tell(&ToWarden::Prepare).await.map(|()| conversation)
+    };
+    let mut conversation = timeout_at(deadline, asked).await.map_err(|_| WardenError::Late)??;
+    let offer = loop {
+        match timeout_at(deadline, conversation.hear()).await.map_err(|_| WardenError::Late)?? {
+            FromWarden::Progress { .. } => deadline = Instant::now() + PREPARE_MAX,
+            FromWarden::Offer(offer) => break offer,
+            FromWarden::Refused(reasons) => return Ok(Err(reasons)),
+            FromWarden::Failed { reason, .. } => return Err(WardenError::Ended(reason.into())),
+            _ => return Err(WardenError::Nonsense),
+        }
+    };
+    // The warden lives for as long as the conversation is open.
+    Ok(Ok((offer, limits::requirements(&nursery.home_socket(pid, start_ticks), nodes).await)))
 }
 
 fn failed(report: &WhyReport, reason: &str) -> Response {
     let what = format!("cannot look at {} ({}) at {}", report.pid, report.command, report.home);
+    if proc::has_ended(report.pid) {
+        return Response::Failed(Failure::new(ExitCode::NotFound, what, "it has ended"));
+    }
     let why = format!("its home warden is not there: {reason}");
     Response::Failed(Failure::new(ExitCode::Failed, what, why).next("homing doctor"))
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use super::{Check, read};
+use crate::mover::limits::Limits;
 
 pub(super) fn checks() -> Vec<Check> {
     let status = read("/proc/self/status");
@@ -15,7 +16,7 @@ pub(super) fn checks() -> Vec<Check> {
         user_namespaces(&read("/proc/sys/user/max_user_namespaces")),
         capabilities(&status),
         ptrace_scope(&read("/proc/sys/kernel/yama/ptrace_scope")),
-        pid_max(&read("/proc/sys/kernel/pid_max")),
+        pid_max(Limits::own()),
     ]
 }
 
@@ -27,8 +28,11 @@ fn release(release: &str) -> Check {
     }
     let install = |(major, minor)| format!("install Linux {major}.{minor} or newer");
     if version >= KERNEL_MIN {
-        let detail =
+        let mut detail =
             format!("{release}: while memory is sent, a program waits at its first write to each page");
+        if Limits::of_kernel(release, "").has_fixed_rseq {
+            detail.push_str("; programs with a large rseq area (glibc 2.41 on Linux 7.0) cannot come here");
+        }
         return Check::note("kernel", detail, install(TRACKS_WRITES));
     }
     let detail = format!("{release}: a signal would have calls of programs that are away made twice");
@@ -120,15 +124,10 @@ fn ptrace_scope(scope: &str) -> Check {
     }
 }
 
-fn pid_max(text: &str) -> Check {
-    match text.parse::<u64>() {
-        Ok(max) if max >= PID_MAX_MIN => Check::ok("pid_max", text),
-        _ => Check::note(
-            "pid_max",
-            format!("{text}: a body keeps its pid, and pids of other nodes may be greater"),
-            "sysctl -w kernel.pid_max=4194304",
-        ),
-    }
+fn pid_max(limits: Limits) -> Check {
+    let Some(max) = limits.pid_max else { return Check::ok("pid_max", "bodies can have any PID") };
+    let detail = format!("{max}: a body keeps its PID, so programs with a higher one cannot come here");
+    Check::note("pid_max", detail, "sysctl -w kernel.pid_max=4194304")
 }
 
 /// The first with `PAGEMAP_SCAN` and `UFFD_FEATURE_WP_ASYNC`.
@@ -154,9 +153,6 @@ const CAPABILITIES: [(u32, &str); 6] = [
 
 /// Lets agents and wardens go first.
 const SYS_NICE: u32 = 23;
-
-/// The usual value of small machines.
-const PID_MAX_MIN: u64 = 32_768;
 
 #[cfg(test)]
 mod tests {
@@ -194,6 +190,8 @@ mod tests {
         assert_eq!(ptrace_scope("1").state, State::Ok);
         assert_eq!(user_namespaces("0").state, State::Fail);
         assert_eq!(userfaultfd("").state, State::Fail);
-        assert_eq!(pid_max("1000").state, State::Note);
+        assert_eq!(pid_max(Limits::of_kernel("6.12.0", "32768")).state, State::Note);
+        assert_eq!(pid_max(Limits::of_kernel("6.12.0", "4194304")).state, State::Ok);
+        assert!(release("6.1.0").detail.contains("rseq") && !release("6.3.0").detail.contains("rseq"));
     }
 }

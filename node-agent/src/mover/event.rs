@@ -30,6 +30,8 @@ pub enum Event {
     WardenSaid(FromWarden),
     /// The warden could not be started or reached, or its socket closed.
     WardenLost(String),
+    /// The warden is lost or has refused, and the process has ended.
+    ProcessEnded,
     /// The target's agent started a warden of its own.
     Placed(Accept),
     /// The target's agent answered a dry run, or will not take the body.

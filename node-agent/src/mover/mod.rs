@@ -19,6 +19,7 @@ use wardens::control::{FromWarden, Offer, ToWarden};
 use crate::api::Plan;
 
 mod event;
+pub mod limits;
 pub mod place;
 
 pub use event::{Action, Event, Order, Outcome};
@@ -90,6 +91,19 @@ impl Mover {
         }
         match (std::mem::replace(&mut self.state, State::Over), event) {
             (State::Over, _) => Vec::new(),
+            (State::Moving, Event::ProcessEnded) => {
+                let reason = format!("process {} has ended during the move", self.order.pid);
+                self.fail(ExitCode::Failed, vec![reason], "see what became of it: homing events")
+            }
+            (_, Event::ProcessEnded) => {
+                let reason = format!("process {} has ended", self.order.pid);
+                self.fail(ExitCode::NotFound, vec![reason], "list what there is: homing ps --all")
+            }
+            (State::Preparing, Event::WardenSaid(FromWarden::Progress { .. })) => {
+                self.state = State::Preparing;
+                self.deadline = now + PREPARE_MAX;
+                Vec::new()
+            }
             (State::Finding, Event::WardenFound) if self.order.to == self.order.home => self.on_way_home(now),
             (State::Finding, Event::WardenFound) => {
                 self.state = State::Preparing;
@@ -170,7 +184,10 @@ impl Mover {
             FromWarden::Refused(reasons) => {
                 self.fail(ExitCode::Refused, reasons, &format!("homing why {}", self.order.pid))
             }
-            FromWarden::Offer(_) | FromWarden::Status(_) | FromWarden::Partners(_) => {
+            FromWarden::Offer(_)
+            | FromWarden::Status(_)
+            | FromWarden::Partners(_)
+            | FromWarden::Requirements(_) => {
                 self.state = State::Moving;
                 Vec::new()
             }
@@ -235,7 +252,7 @@ impl Mover {
     }
 }
 
-/// Time for finding the warden and for its look at the process.
+/// Time for finding the warden and for its look at the process, or until its next report of progress.
 pub const PREPARE_MAX: Duration = Duration::from_secs(5);
 
 /// Time for the target's answer, which includes the start of its warden.

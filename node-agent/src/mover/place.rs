@@ -149,6 +149,26 @@ pub enum Refusal {
     /// The cluster or its owner wants it empty.
     #[error("it is to be empty")]
     Closed,
+    /// An ID is too high. Home finds this and the next two by the node's [limits](super::limits); no node sends them.
+    #[error("its kernel.pid_max is {pid_max}, and the program has the process or thread ID {id}")]
+    PidMax {
+        /// The highest of the family.
+        id: u32,
+        /// Of the node.
+        pid_max: u32,
+    },
+    /// Its kernel is older than the program's C library expects.
+    #[error("its kernel takes rseq areas of 32 bytes only, and the program's has {bytes}")]
+    Rseq {
+        /// Of the program.
+        bytes: u32,
+    },
+    /// It has a version that takes an image only as one message.
+    #[error("its version of homing cannot take {threads} threads")]
+    ImageSize {
+        /// Of the family.
+        threads: u32,
+    },
 }
 
 impl Refusal {
@@ -175,6 +195,11 @@ impl Refusal {
             Refusal::Unreachable { .. } => Some("see whether its agent runs: homing nodes"),
             Refusal::Version { .. } => Some("install the same version on both nodes"),
             Refusal::Warden { .. } => Some("run `homing doctor` there"),
+            Refusal::PidMax { .. } => Some("run there: sysctl -w kernel.pid_max=4194304"),
+            Refusal::Rseq { .. } => Some(
+                "choose a node with Linux 6.3 or newer, or start the program with GLIBC_TUNABLES=glibc.pthread.rseq=0",
+            ),
+            Refusal::ImageSize { .. } => Some("upgrade homing there"),
             Refusal::Closed => Some("choose another node, or use it again: homing undrain"),
         };
         Reason { text: Text::from(self.to_string()).into(), fix: fix.map(Into::into) }

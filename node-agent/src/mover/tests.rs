@@ -54,6 +54,7 @@ fn word(action: &Action) -> String {
         Action::Tell(ToWarden::Status) => "status".into(),
         Action::Tell(ToWarden::Split(_)) => "split".into(),
         Action::Tell(ToWarden::Partners) => "partners".into(),
+        Action::Tell(ToWarden::Requirements { .. }) => "requirements".into(),
         Action::Tell(ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. }) => "gone".into(),
         Action::Tell(ToWarden::NodeAt { .. }) => "at".into(),
         Action::Place { node, .. } => format!("place {node}"),

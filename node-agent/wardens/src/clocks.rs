@@ -1,5 +1,7 @@
 //! The clocks of a family's home, by which it goes on at other nodes.
 
+use std::time::Duration;
+
 use migration::sys::{Errno, clock};
 use serde::{Deserialize, Serialize};
 
@@ -16,5 +18,12 @@ impl Clocks {
     /// Those of this machine.
     pub(super) fn now() -> Result<Clocks, Errno> {
         Ok(Clocks { monotonic_ns: clock::monotonic_ns()?, boottime_ns: clock::boottime_ns()? })
+    }
+
+    /// Returns by how much one of these clocks is ahead of the other's at most.
+    pub(super) fn lead_over(self, other: Clocks) -> Duration {
+        let monotonic_ns = self.monotonic_ns.saturating_sub(other.monotonic_ns);
+        let lead_ns = monotonic_ns.max(self.boottime_ns.saturating_sub(other.boottime_ns));
+        Duration::from_nanos(u64::try_from(lead_ns).unwrap_or(0))
     }
 }

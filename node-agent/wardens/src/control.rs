@@ -95,6 +95,20 @@ pub enum ToWarden {
     /// before a process forks its third worker (see [`forking_parent`]). The setting is off in a new warden and lasts as long as
     /// the warden does. Wardens that are older than this hang up, and their families never split.
     Split(bool),
+    /// Home, after `Prepare`: answered by `Requirements`. Wardens that are older than this hang up.
+    Requirements {
+        /// Whether to find out the size of the rseq area, for which a process at home is stopped briefly.
+        with_rseq: bool,
+    },
+}
+
+/// What a family requires of a guest's kernel beyond its [`Needs`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Requirements {
+    /// The highest process or thread ID, which a body keeps.
+    pub highest_id: u32,
+    /// The size with which its threads register for restartable sequences; 0 if they do not, or if it is unknown.
+    pub rseq_bytes: u32,
 }
 
 /// The reason that a warden records when the family came home so that this process could fork a pool of workers.
@@ -118,7 +132,7 @@ pub enum FromWarden {
     Offer(Offer),
     /// To `Prepare` and `Recall`: what cannot move, with its reasons; the program was not touched.
     Refused(Vec<Text>),
-    /// While a move is under way.
+    /// While a move is under way, and while a large family is inspected.
     Progress {
         /// Pre-copy round, from 1; 0 before the first.
         round: u32,
@@ -138,6 +152,8 @@ pub enum FromWarden {
     Status(WardenStatus),
     /// To `Partners`: the guests at the other ends of direct ways, each with the round trips in a second since the last answer.
     Partners(Vec<(String, f64)>),
+    /// To `Requirements`.
+    Requirements(Requirements),
 }
 
 /// One completed move in figures.

@@ -11,8 +11,17 @@ pub(super) fn own() -> Facts {
     let version = env!("CARGO_PKG_VERSION");
     let facts =
         Facts::default().with(VERSION, &version).with(VDSO, &own.bytes()).with(VDSO_DATA, &own.data());
-    let capabilities =
-        [SHARES_MEMORY, SUPPLEMENTS, WAYS, FILLS_ONCE, MAPS_READ_ONLY, WAITS_AT_FORKS, MORE_IOCTLS, UNMAPS];
+    let capabilities = [
+        SHARES_MEMORY,
+        SUPPLEMENTS,
+        WAYS,
+        FILLS_ONCE,
+        MAPS_READ_ONLY,
+        WAITS_AT_FORKS,
+        MORE_IOCTLS,
+        UNMAPS,
+        LARGE_MOVES,
+    ];
     capabilities.into_iter().fold(facts, |facts, name| facts.with(name, &true))
 }
 
@@ -31,6 +40,11 @@ pub(super) fn terms(of: &Facts) -> Terms {
         maps_read_only: has(MAPS_READ_ONLY),
         waits_at_forks: has(WAITS_AT_FORKS),
     }
+}
+
+/// Returns whether the other warden takes messages in parts and, if it is home, reports of progress and of the family's clocks.
+pub(super) fn has_large_moves(of: &Facts) -> bool {
+    of.get(LARGE_MOVES).unwrap_or(false)
 }
 
 /// Of a home warden; `takes_back` tells whether its family comes home when it asks for that.
@@ -65,6 +79,7 @@ const MAPS_READ_ONLY: &str = "maps-read-only";
 const WAITS_AT_FORKS: &str = "waits-at-forks";
 const UNMAPS: &str = "unmaps";
 const WAYS: &str = "ways";
+const LARGE_MOVES: &str = "large-moves";
 const VDSO: &str = "vdso";
 const VDSO_DATA: &str = "vdso-data";
 

@@ -8,6 +8,7 @@
 //! a seat for a step of [`migration::travel::handoff::Ask`]; `home.recorded` and `home.committed` when an epoch may be used, and
 //! when it counts. `HOMING_FAIL=pages:damage 50` flips a bit in every fiftieth batch of pages that its wardens send.
 //! `HOMING_FAIL=kernel:old` has them do without what kernels track by themselves since Linux 6.7.
+//! `HOMING_FAIL=clocks:ahead 3` has home report its clocks three seconds ahead, as if it were suspended for so long afterwards.
 //! Without the variable nothing happens.
 
 use std::env;
@@ -17,6 +18,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use migration::sys::kernel;
 use rustix::process::{Signal, getpid, kill_process};
 
+use crate::clocks::Clocks;
+
 /// Takes in what the environment asks for.
 ///
 /// # Errors
@@ -25,7 +28,7 @@ pub(super) fn arm() -> Result<(), String> {
     if let Ok(text) = env::var(VARIABLE) {
         let fault = parse(&text);
         let fault = fault.ok_or_else(|| {
-            format!("{VARIABLE}={text} is not `SIDE.STEP:kill [N]`, `SIDE.STEP:stop [N]`, `pages:damage N` or `kernel:old`")
+            format!("{VARIABLE}={text} is not `SIDE.STEP:kill [N]`, `SIDE.STEP:stop [N]`, `pages:damage N`, `clocks:ahead N` or `kernel:old`")
         })?;
         if fault == Fault::OldKernel {
             kernel::play_old();
@@ -57,6 +60,12 @@ pub(super) fn damage(batch: &mut [u8]) {
     }
 }
 
+/// Returns the clocks that home reports to a guest.
+pub(super) fn skew(clocks: Clocks) -> Clocks {
+    let Some(Fault::ClocksAhead(seconds)) = FAULT.get() else { return clocks };
+    Clocks { monotonic_ns: clocks.monotonic_ns + i64::from(*seconds) * 1_000_000_000, ..clocks }
+}
+
 /// What goes wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Fault {
@@ -70,6 +79,8 @@ enum Fault {
     },
     /// Every batch of pages of which the number is a multiple of this.
     Damage(usize),
+    /// Home reports a monotonic clock that is ahead by so many seconds.
+    ClocksAhead(u16),
     /// As if the kernel were an older one.
     OldKernel,
 }
@@ -77,6 +88,9 @@ enum Fault {
 fn parse(text: &str) -> Option<Fault> {
     if let Some(every) = text.strip_prefix("pages:damage ") {
         return every.parse().ok().filter(|every| *every > 0).map(Fault::Damage);
+    }
+    if let Some(seconds) = text.strip_prefix("clocks:ahead ") {
+        return seconds.parse().ok().map(Fault::ClocksAhead);
     }
     if text == "kernel:old" {
         return Some(Fault::OldKernel);

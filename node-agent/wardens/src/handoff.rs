@@ -49,6 +49,7 @@ use transport::{Epoch, Facts, KeyHash};
 
 use super::bulk::Sent;
 use super::clocks::Clocks;
+use super::parts::Part;
 
 /// From the home warden to a guest warden.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -161,6 +162,8 @@ pub(super) enum ToGuest {
     },
     /// About a direct way. For guests whose facts name ways.
     Way(WayId, Order),
+    /// A piece of a large message. For guests with the capability.
+    Part(Part),
 }
 
 /// From a guest warden to the home warden.
@@ -256,6 +259,12 @@ pub(super) enum ToHome {
     Wish(Descriptor),
     /// About a direct way.
     Way(WayId, Report),
+    /// A piece of a large message. For homes with the capability, as are the next two.
+    Part(Part),
+    /// The current step is still transferring memory.
+    Progress,
+    /// The family's clocks after its last thread has stopped.
+    StoppedAt(Clocks),
 }
 
 /// A part of shared memory. Between what was asked for and its start all is zero.

@@ -42,6 +42,7 @@ mod handoff;
 mod home;
 mod link;
 mod memory;
+mod parts;
 mod rights;
 mod settings;
 mod streams;

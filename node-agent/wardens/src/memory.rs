@@ -88,7 +88,7 @@ pub(super) struct Plan {
     pub layout: Layout,
     /// What came for it before, if anything, belongs to a former program.
     pub fresh: bool,
-    /// Pages sent before that hold nothing any more.
+    /// Pages that hold nothing: those that were sent before, and one in each sparse block, which must not become a huge page.
     pub gone: Vec<Run>,
     /// The process stands still: these are final.
     pub still: bool,

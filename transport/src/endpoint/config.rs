@@ -83,9 +83,10 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// A stream per thread of a family, the largest allowed; 8 MiB are enough for 1 GiB/s at 8 ms.
+    /// A stream for each of a family's 4,096 threads, one for page fetches, and a margin because QUIC returns the credit of
+    /// closed streams in batches. 8 MiB are enough for 1 GiB/s at 8 ms.
     pub(super) const WARDEN: Limits = Limits {
-        streams: VarInt::from_u32(4_096),
+        streams: VarInt::from_u32(5_120),
         stream_bytes: VarInt::from_u32(8 * 1024 * 1024),
         connection_bytes: VarInt::from_u32(16 * 1024 * 1024),
     };

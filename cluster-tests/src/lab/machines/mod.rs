@@ -102,8 +102,10 @@ impl Emulated {
         let inner = NodeSpec { walls: Walls::Container, root: None, command, ..spec.clone() };
         initrd::pack(&kernel, &inner, directory)?;
 
+        // The newer kernel restricts `/proc/PID/mem` as Linux 7.1 does by default.
+        let forcing = if machine.kernel == Kernel::Linux61 { "always" } else { "ptrace" };
         let kernel_line = format!(
-            "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable vdso={} NAME={} HOMING={} PROGRAMS={} SHARED={}",
+            "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable proc_mem.force_override={forcing} vdso={} NAME={} HOMING={} PROGRAMS={} SHARED={}",
             u8::from(machine.has_vdso),
             spec.name,
             homing()?.display(),

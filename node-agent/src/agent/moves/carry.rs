@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
-use machine::proc::Process;
+use machine::proc::{self, Process};
 use tui::model::EventLevel;
-use wardens::control::MoveReport;
+use wardens::control::{FromWarden, MoveReport, Offer};
 
-use super::{Cause, Moving, answer, one_line};
+use super::{Cause, Moving, answer, limits, one_line};
 use crate::agent::access::Caller;
 use crate::agent::conversation::converse;
 use crate::agent::log::About;
@@ -65,6 +65,11 @@ impl Agent {
                 self.update_splitting_of(self.programs.own_process((pid, start_ticks)));
             }
         }
+        let is_bad_news =
+            matches!(event, mover::Event::WardenLost(_) | mover::Event::WardenSaid(FromWarden::Refused(_)));
+        let moving = self.moves.under_way.get(&ticket).filter(|_| is_bad_news);
+        let has_ended = moving.is_some_and(|moving| proc::has_ended(moving.mover.order().pid));
+        let event = if has_ended { mover::Event::ProcessEnded } else { event };
         let allow_root = self.programs.nursery.allow_root;
         let actions = self.moves.step(ticket, self.started.elapsed(), event, allow_root);
         self.perform(ticket, actions);
@@ -130,25 +135,33 @@ impl Agent {
                 Action::Tell(message) => moving.tell(message),
                 Action::Place { node, offer } => {
                     moving.progress.bytes_total = Some(offer.needs.memory_bytes);
-                    self.ask_target(ticket, &node, PeerRequest::Place(offer));
+                    self.ask_target(ticket, &node, offer, PeerRequest::Place);
                 }
-                Action::Check { node, offer } => self.ask_target(ticket, &node, PeerRequest::Check(offer)),
+                Action::Check { node, offer } => self.ask_target(ticket, &node, offer, PeerRequest::Check),
                 Action::Progress { round, bytes_sent } => moving.has_sent(round, bytes_sent),
                 Action::Finish(outcome) => self.finish_move(ticket, outcome),
             }
         }
     }
 
-    fn ask_target(&self, ticket: u64, node: &str, request: PeerRequest) {
+    fn ask_target(&self, ticket: u64, node: &str, offer: Box<Offer>, request: fn(Box<Offer>) -> PeerRequest) {
         let id = self
             .peers
             .id_of(node)
             .map_err(|failure| Refusal::Unreachable { reason: failure.to_string().into() });
+        let known = id.as_ref().map(|id| limits::known(&self.peers, *id)).unwrap_or_default();
         let connection = id.and_then(|id| self.peers.connection(id));
+        let socket = self.programs.nursery.home_socket(offer.process.pid, offer.process.start_ticks);
         let events = self.events.clone();
         tokio::spawn(async move {
             let response = match connection {
-                Ok(connection) => peers::ask(&connection, &request).await,
+                Ok(connection) => {
+                    let requirements = limits::requirements(&socket, &[known]).await;
+                    match limits::check(&connection, known, &offer.needs, requirements).await {
+                        refusals if refusals.is_empty() => peers::ask(&connection, &request(offer)).await,
+                        refusals => Ok(PeerResponse::Refused(refusals)),
+                    }
+                }
                 Err(refusal) => Err(refusal),
             };
             let event = match response {

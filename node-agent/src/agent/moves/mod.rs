@@ -15,6 +15,7 @@ use machine::proc::unix_ms;
 
 mod carry;
 mod check;
+pub(super) mod limits;
 
 /// All of them, by the ticket that each has for as long as it lasts.
 #[derive(Debug, Default)]

@@ -10,7 +10,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::{Instant, timeout_at};
 use transport::frame::{FrameError, Reader, Writer};
-use wardens::control::{FromWarden, ToWarden, WardenStatus};
+use wardens::control::{FromWarden, Requirements, ToWarden, WardenStatus};
 
 /// A connection to a warden.
 #[derive(Debug)]
@@ -83,6 +83,14 @@ pub(in crate::agent) async fn partners(socket: &Path) -> Vec<(String, f64)> {
     match ask(socket, &ToWarden::Partners).await {
         Ok(FromWarden::Partners(partners)) => partners,
         _ => Vec::new(),
+    }
+}
+
+/// Asks a home warden what its family requires of a kernel; nothing if it does not say.
+pub(in crate::agent) async fn requirements(socket: &Path, with_rseq: bool) -> Requirements {
+    match ask(socket, &ToWarden::Requirements { with_rseq }).await {
+        Ok(FromWarden::Requirements(requirements)) => requirements,
+        _ => Requirements::default(),
     }
 }
 

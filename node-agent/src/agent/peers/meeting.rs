@@ -20,6 +20,7 @@ use crate::agent::ports::HAS_PORTS;
 use crate::agent::protocol::{Hello, PeerRequest, PeerResponse};
 use crate::agent::{Agent, Event};
 use crate::members::Member;
+use crate::mover::limits::Limits;
 
 impl Agent {
     pub(in crate::agent) fn on_unreachable(&mut self, id: NodeId, error: DialError) {
@@ -77,7 +78,7 @@ impl Agent {
 
     /// What others may ask about this node.
     pub(in crate::agent) fn own_facts(&self) -> Facts {
-        let facts = self.node.presence.tell(Facts::default());
+        let facts = self.node.presence.tell(Limits::own().publish(Facts::default()));
         facts
             .with(ADDRESSES, &self.node.reach.others())
             .with(ECHOES, &true)

@@ -19,6 +19,7 @@ use transport::endpoint::{Connection, Peer, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
 
 use super::place::{place, unpacked};
+use super::protected::Tracer;
 use super::transfers::Transfers;
 use super::{Order, PAGES_PER_BATCH, Progress, is_batch};
 use crate::memory::{Memory, Placed};
@@ -27,6 +28,7 @@ use crate::memory::{Memory, Placed};
 pub(super) struct Inflow {
     orders: mpsc::UnboundedSender<Order>,
     progress: Arc<Progress>,
+    pub(super) tracer: Tracer,
     state: RefCell<Transfers>,
     news: Notify,
     /// The last connection that each peer has dialled.
@@ -34,10 +36,15 @@ pub(super) struct Inflow {
 }
 
 impl Inflow {
-    pub(super) fn new(orders: mpsc::UnboundedSender<Order>, progress: Arc<Progress>) -> Inflow {
+    pub(super) fn new(
+        orders: mpsc::UnboundedSender<Order>,
+        progress: Arc<Progress>,
+        tracer: Tracer,
+    ) -> Inflow {
         Inflow {
             orders,
             progress,
+            tracer,
             state: RefCell::default(),
             news: Notify::new(),
             visitors: RefCell::default(),
@@ -102,7 +109,7 @@ impl Inflow {
                 let ordered = self.orders.send(Order { transfer, pid, plan, done });
                 ordered.map_err(|_| "the warden ends".to_owned())?;
                 match answer.await.unwrap_or_else(|_| Err("the warden gave the process up".to_owned())) {
-                    Ok(target) => drop(self.state.borrow_mut().targets.insert(pid, target)),
+                    Ok(target) => drop(self.state.borrow_mut().targets.insert(pid, target.map(Arc::new))),
                     Err(reason) => self.fail(transfer, format!("the mappings of process {pid}: {reason}")),
                 }
             }
@@ -119,7 +126,7 @@ impl Inflow {
                     return Ok(());
                 };
                 self.progress.add(data.len());
-                if let Err(error) = self.place(pid, &runs, &data) {
+                if let Err(error) = self.place(pid, runs, data).await {
                     self.fail(transfer, format!("putting pages of process {pid} in place: {error}"));
                 }
             }
@@ -143,10 +150,13 @@ impl Inflow {
         self.state.borrow().failures.contains_key(&transfer)
     }
 
-    fn place(&self, pid: u32, runs: &[Run], data: &[u8]) -> io::Result<()> {
-        let state = self.state.borrow();
-        let target = state.targets.get(&pid).ok_or_else(|| io::Error::other("no mappings yet"))?;
-        target.as_ref().map_or(Ok(()), |target| place(pid, target, runs, data))
+    async fn place(&self, pid: u32, runs: Vec<Run>, data: Bytes) -> io::Result<()> {
+        let target = self.state.borrow().targets.get(&pid).cloned();
+        let Some(target) = target.ok_or_else(|| io::Error::other("no mappings yet"))? else { return Ok(()) };
+        if place(pid, &target, &runs, &data).is_ok() {
+            return Ok(());
+        }
+        self.tracer.run(move || place(pid, &target, &runs, &data)).await
     }
 
     fn note_damage(&self, transfer: u64, pid: u32, runs: Vec<Run>) {
@@ -264,7 +274,7 @@ mod tests {
 
     #[test]
     fn a_peer_cannot_open_any_number_of_transfers() {
-        let inflow = Inflow::new(mpsc::unbounded_channel().0, Arc::default());
+        let inflow = Inflow::new(mpsc::unbounded_channel().0, Arc::default(), Tracer::channel().0);
         let open = || inflow.state.borrow().open();
         (0..10).for_each(|transfer| inflow.note_damage(transfer, 7, Vec::new()));
         (5..20).for_each(|transfer| inflow.fail(transfer, "broken".to_owned()));

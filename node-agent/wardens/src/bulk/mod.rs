@@ -1,7 +1,7 @@
 //! The pages thread: a connection of its own for memory, so that calls never wait behind it.
 //!
 //! It reads and writes the memory of processes through `/proc/PID/mem`, which needs no tracing. What does need it,
-//! giving a process its mappings, it asks of the warden's main thread.
+//! giving a process its mappings and overriding page protection, it asks of the warden's main thread.
 
 mod frames;
 mod inflow;
@@ -9,6 +9,7 @@ mod outflow;
 mod place;
 mod process;
 mod progress;
+mod protected;
 mod recipient;
 mod shared;
 mod source;
@@ -36,6 +37,7 @@ use transport::identity::WardenKey;
 use inflow::Inflow;
 use outflow::{Job, Outflow};
 pub(super) use progress::Progress;
+use protected::Tracer;
 pub(super) use source::{Rest, Sent, Source};
 
 use super::common::{follow_address, for_calls};
@@ -109,6 +111,7 @@ impl Bulk {
         let (commands, inbox) = mpsc::unbounded_channel();
         let (order, orders) = mpsc::unbounded_channel();
         let (told, addr) = std::sync::mpsc::channel();
+        let tracer = Tracer::on_this_thread();
         std::thread::Builder::new().name("pages".to_owned()).spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let Ok(runtime) = runtime else { return };
@@ -118,7 +121,7 @@ impl Bulk {
                 match WardenEndpoint::bind_with(&key, ip, ports, options) {
                     Ok(endpoint) => {
                         let _ = told.send(Ok(endpoint.local_addr()));
-                        serve(Rc::new(endpoint), inbox, order, progress).await;
+                        serve(Rc::new(endpoint), inbox, order, progress, tracer).await;
                     }
                     Err(error) => {
                         let _ = told.send(Err(io::Error::other(error.to_string())));
@@ -212,8 +215,9 @@ async fn serve(
     mut inbox: mpsc::UnboundedReceiver<Command>,
     orders: mpsc::UnboundedSender<Order>,
     progress: Arc<Progress>,
+    tracer: Tracer,
 ) {
-    let inflow = Rc::new(Inflow::new(orders, Arc::clone(&progress)));
+    let inflow = Rc::new(Inflow::new(orders, Arc::clone(&progress), tracer));
     tokio::task::spawn_local(inflow::accept(Rc::clone(&endpoint), Rc::clone(&inflow)));
     let mut outflow: Option<Outflow> = None;
     while let Some(command) = inbox.recv().await {

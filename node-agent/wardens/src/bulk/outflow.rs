@@ -56,7 +56,7 @@ impl Outflow {
                 DIALLED_BY_HOME => inflow.visitor(key).await,
                 to => endpoint.connect(to, key).await.map_err(describe),
             };
-            let recipient = async { Recipient::open(connection?, progress).await };
+            let recipient = async { Recipient::open(connection?, progress, inflow.tracer.clone()).await };
             let mut recipient = match recipient.await {
                 Ok(recipient) => recipient,
                 Err(reason) => return drop(dialled.send(Err(reason))),

@@ -25,13 +25,14 @@ pub(super) fn place(pid: u32, target: &Target, runs: &[Run], data: &[u8]) -> io:
     }
 }
 
-/// Where runs of pages go while they are staged; `None` when some page has no place.
+/// Where runs of pages go while they are staged; `None` when some page has no place. The pieces are sorted.
 pub(super) fn staged(runs: &[Run], pieces: &[Piece]) -> Option<Vec<Run>> {
     let mut placed = Vec::with_capacity(runs.len());
     for run in runs {
         let mut at = run.start;
         while at < run.end() {
-            let piece = pieces.iter().find(|piece| (piece.start..piece.end).contains(&at))?;
+            let next = pieces.get(pieces.partition_point(|piece| piece.end <= at));
+            let piece = next.filter(|piece| (piece.start..piece.end).contains(&at))?;
             let end = piece.end.min(run.end());
             let pages = u32::try_from((end - at) / pages::PAGE).ok()?;
             placed.push(Run { start: piece.at + (at - piece.start), pages });

@@ -9,6 +9,7 @@ use migration::travel::pages::{self, Run};
 use migration::travel::tracking::{Changes, Phase, Tracking};
 
 use super::Source;
+use super::protected::Tracer;
 use crate::rights::may_see;
 
 /// Memory of which a receiver gets a copy.
@@ -47,6 +48,12 @@ impl Process {
         };
         let tracking = Tracking::new(open("pagemap")?, changed, reports, written, left_out);
         Ok(Process { outer, memory: open("mem")?, tracking, layout: None, reader })
+    }
+
+    /// Reads pages that the program itself may not read.
+    pub(super) async fn read_protected(&self, tracer: &Tracer, runs: &[Run]) -> io::Result<Vec<u8>> {
+        let (memory, runs) = (self.memory.try_clone()?, runs.to_vec());
+        tracer.run(move || pages::read_forced(&memory, &runs)).await
     }
 
     /// Its mappings, and what has changed there since the last look.

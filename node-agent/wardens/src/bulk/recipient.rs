@@ -12,9 +12,11 @@ use migration::travel::pages::{self, Run};
 use migration::travel::precopy::{Action, Event, Precopy};
 use migration::travel::tracking::{Changes, Phase};
 use transport::endpoint::Connection;
+use transport::wire::{ITEMS_MAX, MESSAGE_BYTES_MAX};
 
 use super::frames::Frames;
 use super::process::{Original, Process};
+use super::protected::Tracer;
 use super::shared::SharedMemory;
 use super::{PAGES_PER_BATCH, Progress, Rest, Sent, Source};
 use crate::fail;
@@ -25,6 +27,7 @@ pub(super) struct Recipient {
     pub(super) connection: Connection,
     frames: Frames,
     progress: Arc<Progress>,
+    tracer: Tracer,
     transfer: u64,
     /// Of that transfer, so far.
     sum: digest::Transfer,
@@ -43,12 +46,17 @@ struct Sending {
 }
 
 impl Recipient {
-    pub(super) async fn open(connection: Connection, progress: Arc<Progress>) -> Result<Recipient, String> {
+    pub(super) async fn open(
+        connection: Connection,
+        progress: Arc<Progress>,
+        tracer: Tracer,
+    ) -> Result<Recipient, String> {
         let frames = Frames::open(&connection).await?;
         Ok(Recipient {
             connection,
             frames,
             progress,
+            tracer,
             transfer: 0,
             sum: digest::Transfer::default(),
             processes: HashMap::new(),
@@ -95,8 +103,9 @@ impl Recipient {
                 }
             }
             let mut found = self.look_at_shared(transfer, false).await?;
-            for (pid, layout, changes) in seen {
-                self.announce(transfer, pid, layout, Vec::new(), false).await?;
+            for (pid, layout, mut changes) in seen {
+                changes.holes.truncate(holes_max(&layout));
+                self.announce(transfer, pid, layout, std::mem::take(&mut changes.holes), false).await?;
                 found.push((pid, changes));
             }
             let bytes = found.iter().map(|(_, changes)| changes.bytes()).sum();
@@ -147,9 +156,10 @@ impl Recipient {
             let mut changes = looked.map_err(|errno| format!("looking at process {pid}: {errno}"))?;
             // A hole costs the receiver a call, a page of zeros a little room.
             changes.send.extend(changes.gone.split_off(changes.gone.len().min(GONE_MAX)));
-            let gone = std::mem::take(&mut changes.gone);
+            let mut gone = std::mem::take(&mut changes.gone);
             changes.guards.truncate(GUARDS_MAX);
             layout.guards = std::mem::take(&mut changes.guards);
+            gone.extend(changes.holes.iter().take(holes_max(&layout)));
             self.announce(transfer, pid, layout, gone, true).await?;
             sent += self.pages(transfer, pid, &changes.send, Sending { still: true, again: false }).await?;
         }
@@ -191,7 +201,7 @@ impl Recipient {
         still: bool,
     ) -> Result<(), String> {
         let Some(process) = self.processes.get_mut(&pid) else { return Ok(()) };
-        if !still && process.layout.as_ref() == Some(&layout) {
+        if !still && gone.is_empty() && process.layout.as_ref() == Some(&layout) {
             return Ok(());
         }
         let fresh = process.layout.is_none();
@@ -214,7 +224,14 @@ impl Recipient {
         let mut sent = Sent::default();
         for runs in pages::batches(changed, PAGES_PER_BATCH) {
             let Some(original) = self.original(pid) else { return Ok(sent) };
-            let data = match original.read(&runs) {
+            let mut read = original.read(&runs);
+            if read.is_err()
+                && let Some(process) = self.processes.get(&pid)
+            {
+                read = process.read_protected(&self.tracer, &runs).await;
+            }
+            let Some(original) = self.original(pid) else { return Ok(sent) };
+            let data = match read {
                 Ok(data) => data,
                 // The program has unmapped some of it since: the next look tells.
                 Err(_) if !still => continue,
@@ -263,6 +280,19 @@ impl Recipient {
             self.frames.mark(transfer, still).await?;
         }
     }
+}
+
+/// Returns how many holes fit into one message beside a layout. Blocks beyond that may become huge pages.
+fn holes_max(layout: &Layout) -> usize {
+    // After `mlockall` new mappings at home are locked, too, and an older home fails to drop their pages.
+    if layout.vmas.iter().any(|vma| vma.advice.locked) {
+        return 0;
+    }
+    // Upper bounds of what a decoder counts for a mapping and for a run.
+    let (vma_bytes, run_bytes) = (48, 12);
+    let taken =
+        (layout.vmas.len() + layout.special.len()) * vma_bytes + (layout.guards.len() + GONE_MAX) * run_bytes;
+    ((MESSAGE_BYTES_MAX - 4096).saturating_sub(taken) / run_bytes).min(ITEMS_MAX - GONE_MAX)
 }
 
 /// Holes in a program's memory that are worth a call of the receiver each.

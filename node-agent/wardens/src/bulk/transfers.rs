@@ -1,6 +1,7 @@
 //! What is remembered of transfers of memory that are under way, or have failed.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 
 use migration::travel::digest;
 use migration::travel::pages::Run;
@@ -12,7 +13,7 @@ pub(super) struct Transfers {
     /// What belongs to an earlier transfer is not wanted any more.
     pub(super) first: u64,
     /// Nowhere: of a process that has ended.
-    pub(super) targets: HashMap<u32, Option<Target>>,
+    pub(super) targets: HashMap<u32, Option<Arc<Target>>>,
     /// What each transfer that is under way has brought.
     pub(super) sums: HashMap<u64, digest::Transfer>,
     pub(super) complete: HashSet<u64>,

@@ -54,6 +54,16 @@ pub(crate) fn take(is_ending: bool, to_home: bool, has_settled_calls: bool) -> P
     if is_ending || to_home && !has_settled_calls { Pursuit::Wait } else { Pursuit::Done }
 }
 
+/// Returns the time that a step may take in addition, since each process and each thread is handled in turn.
+pub(crate) fn allowance(processes: usize, threads: usize) -> Duration {
+    let further = |count: usize| u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
+    PER_PROCESS * further(processes) + PER_THREAD * further(threads)
+}
+
+/// About fifty times what an idle machine needs.
+const PER_PROCESS: Duration = Duration::from_millis(100);
+const PER_THREAD: Duration = Duration::from_millis(10);
+
 /// From the first stopped thread to the last: a thread may have to wait for a page.
 pub(crate) const FREEZE_LIMIT: Duration = Duration::from_secs(3);
 

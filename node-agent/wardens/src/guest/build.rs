@@ -20,6 +20,7 @@ use migration::travel::image::{FamilyImage, ProcessImage};
 use transport::{Epoch, KeyHash};
 
 use super::clocks::{self, Estimate};
+use super::progress::reporting;
 use super::{Arrival, Event, Family, GuestWarden, Stage};
 use crate::bulk::{Bulk, Order, Receiver, Target};
 use crate::clocks::Clocks;
@@ -69,12 +70,13 @@ impl GuestWarden {
         // The namespaces first: they need a process with a single thread, and the pages thread is the second one.
         self.groups = Groups::of_family(self.settings.node_id, self.settings.family_memory, self.nice);
         let init = FamilyInit::start(offsets, &self.groups, self.settings.family_memory).map_err(describe)?;
+        let progress = Arc::default();
         let (bulk, mut orders) = Bulk::start(
             Arc::clone(&self.key),
             self.settings.ip,
             self.settings.ports.clone(),
             lease,
-            Arc::default(),
+            Arc::clone(&progress),
         )
         .map_err(describe)?;
         let events = self.events.clone();
@@ -94,6 +96,8 @@ impl GuestWarden {
         self.stage = Stage::Building(Family {
             init,
             bulk,
+            progress,
+            clocks,
             foothold,
             home_vdso: self.home_vdso.clone(),
             guest,
@@ -140,8 +144,10 @@ impl GuestWarden {
     pub(super) fn await_memory(&mut self, arrival: Arrival, transfer: u64) {
         let (Stage::Building(family) | Stage::Living(family)) = &self.stage else { return };
         let (received, events) = (family.bulk.received(transfer), self.events.clone());
+        let progress = Arc::clone(&family.progress);
         tokio::task::spawn_local(async move {
-            drop(events.send(Event::Received(arrival, done(received).await)));
+            let received = reporting(done(received), progress, &events).await;
+            drop(events.send(Event::Received(arrival, received)));
         });
     }
 
@@ -230,7 +236,10 @@ impl Family {
         let Plan { layout, fresh, gone, still } = plan;
         let home = self.home_vdso.as_ref();
         let vessel = match former {
-            None => return Vessel::build(&self.init, waiter, pid, layout, self.foothold, home),
+            None => {
+                let vessel = Vessel::build(&self.init, waiter, pid, layout, self.foothold, home)?;
+                return vessel.keep_empty(waiter, &gone);
+            }
             Some(vessel) if fresh => vessel.renew(waiter, &layout.special, home)?,
             Some(vessel) => vessel,
         };

@@ -57,6 +57,15 @@ impl Estimate {
         self.questions < EXCHANGES_MIN || self.questions < EXCHANGES_MAX && self.spent_ns < SPENT_NS_MAX
     }
 
+    /// Returns the family's clocks at the instant when this node's are `now`.
+    pub(super) fn of_family(&self, now: Clocks) -> Option<Clocks> {
+        let ahead = self.best?.ahead;
+        Some(Clocks {
+            monotonic_ns: now.monotonic_ns.saturating_add(ahead.monotonic_ns),
+            boottime_ns: now.boottime_ns.saturating_add(ahead.boottime_ns),
+        })
+    }
+
     /// How far the clocks of a namespace that is made here must be ahead of the machine's: this node's own may be
     /// shifted themselves.
     pub(super) fn offsets(&self) -> Option<ClockOffsets> {

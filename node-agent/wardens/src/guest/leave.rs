@@ -15,6 +15,7 @@ use migration::travel::pages::Changed;
 use transport::{Epoch, KeyHash};
 
 use super::obey::Wanted;
+use super::progress::reporting;
 use super::{Event, Family, GuestWarden, Stage};
 use crate::bulk::{Receiver, Rest, Sent, Source};
 use crate::common::{describe, done};
@@ -63,7 +64,12 @@ impl GuestWarden {
             is_between_programs: !family.vessels.is_empty() || !self.orders.is_empty(),
             transfers: family.guest.transfers(),
         };
-        let next = pursuit::stop(standing, to_home, self.wanted_since.elapsed());
+        let mut waited = self.wanted_since.elapsed();
+        if standing.is_freezing {
+            let processes = family.guest.processes().len();
+            waited = waited.saturating_sub(pursuit::allowance(processes, family.guest.threads()));
+        }
+        let next = pursuit::stop(standing, to_home, waited);
         match next {
             Pursuit::Wait => {}
             Pursuit::Done => ties(family)?,
@@ -172,10 +178,11 @@ impl GuestWarden {
         for (pid, layout) in layouts {
             image.processes.push(capture_body(family, pid, layout, &waiter)?);
         }
+        let (progress, events) = (Arc::clone(&family.progress), self.events.clone());
         self.sending = Some((ask, transfer, image));
-        let events = self.events.clone();
         tokio::task::spawn_local(async move {
-            drop(events.send(Event::Sent(transfer, done(rest).await)));
+            let sent = reporting(done(rest), progress, &events).await;
+            drop(events.send(Event::Sent(transfer, sent)));
         });
         Ok(())
     }

@@ -7,6 +7,7 @@ mod lease;
 mod leave;
 mod lines;
 mod obey;
+mod progress;
 mod shared;
 mod start;
 mod status;
@@ -44,7 +45,7 @@ use self::build::Preparation;
 use self::lease::{UNHEARD, reason};
 use self::obey::{Wanted, Words};
 use crate::backlog::{Backlog, Load, Stream};
-use crate::bulk::{Bulk, Order, Receiver, Rest, Sent};
+use crate::bulk::{Bulk, Order, Progress, Receiver, Rest, Sent};
 use crate::common::{Asked, Readiness, watch};
 use crate::decide::{self, End, GuestEvent};
 use crate::handoff::{ToGuest, ToHome};
@@ -64,6 +65,8 @@ enum Event {
     Copied(Ask, u64, Result<Sent, String>),
     /// All memory of this transfer is sent, or cannot be.
     Sent(u64, Result<Rest, String>),
+    /// A step that home waits for has transferred more memory.
+    Progress,
     /// Memory that comes needs these mappings first.
     Memory(Order),
     /// All memory of a family or of a new program is there, or cannot be.
@@ -96,6 +99,10 @@ enum Stage {
 struct Family {
     init: FamilyInit,
     bulk: Bulk,
+    /// Counts the memory that `bulk` sends and receives.
+    progress: Arc<Progress>,
+    /// How far its clocks are ahead of this node's.
+    clocks: clocks::Estimate,
     foothold: Foothold,
     /// What its programs know, if home tells it.
     home_vdso: Option<vdso::Image>,
@@ -117,6 +124,8 @@ struct GuestWarden {
     home_vdso: Option<vdso::Image>,
     /// What home does for the family.
     terms: Terms,
+    /// Home takes messages in parts, and reports of progress and of the family's clocks.
+    has_large_moves: bool,
     /// For the image that home is about to send.
     supplements: Vec<Facts>,
     /// How much the family gives way to others.
@@ -220,6 +229,7 @@ impl GuestWarden {
                 Event::Contact => self.contact(),
                 Event::Copied(ask, transfer, sent) => self.copied(ask, transfer, sent),
                 Event::Sent(transfer, sent) => self.sent(transfer, sent),
+                Event::Progress => self.report(ToHome::Progress),
                 Event::Memory(order) => self.orders.push_back(order),
                 Event::Received(arrival, received) => self.received(arrival, received).await,
                 Event::Asked(asked) => {

@@ -4,10 +4,10 @@ use bytes::Bytes;
 use machine::hurry;
 use migration::travel::handoff::{Answer, Ask, Digest};
 use migration::travel::image::FamilyImage;
-use transport::{Epoch, wire};
+use transport::Epoch;
 
 use super::build::Preparation;
-use super::clocks::Estimate;
+use super::clocks::{self, Estimate};
 use super::{Arrival, GuestWarden, Stage};
 use crate::bulk::Sent;
 use crate::common::{NOT_AS_SENT, reached_by};
@@ -15,6 +15,7 @@ use crate::decide::{GuestAction, GuestEvent};
 use crate::facts;
 use crate::fail;
 use crate::handoff::{ToGuest, ToHome};
+use crate::parts;
 
 /// What may have to wait until the family is ready for it.
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +49,8 @@ impl Wanted {
 #[derive(Default)]
 pub(super) struct Words {
     copied: Option<(u64, Sent)>,
-    taken: Option<(FamilyImage, Sent)>,
+    /// The frames of `Supplements` and `Taken`.
+    taken: Vec<ToHome>,
     trouble: String,
 }
 
@@ -69,6 +71,7 @@ impl GuestWarden {
             ToGuest::Facts(home) => {
                 self.home_vdso = facts::vdso(&home);
                 self.terms = facts::terms(&home);
+                self.has_large_moves = facts::has_large_moves(&home);
                 self.control.send(ToHome::Facts(facts::own()), Bytes::new());
             }
             ToGuest::Way(way, order) => {
@@ -170,6 +173,7 @@ impl GuestWarden {
             | ToGuest::NewProgram { .. }
             | ToGuest::End { .. }
             | ToGuest::Here
+            | ToGuest::Part(_)
             | ToGuest::Way(..)
             | ToGuest::Release(_)
             | ToGuest::ReadShared { .. }
@@ -190,13 +194,20 @@ impl GuestWarden {
                 let (transfer, sent) = self.words.copied.unwrap_or_default();
                 ToHome::Copied { epoch, transfer, sent }
             }
-            Answer::Stopped(epoch) => ToHome::Stopped { epoch },
-            Answer::Taken(epoch, digest) => {
-                let (family, sent) = self.words.taken.clone().unwrap_or_default();
-                if self.terms.supplements {
-                    self.control.send(ToHome::Supplements(family.supplements()), Bytes::new());
+            Answer::Stopped(epoch) => {
+                if let Stage::Living(family) = &self.stage
+                    && let Some(clocks) = clocks::own().ok().and_then(|now| family.clocks.of_family(now))
+                {
+                    self.report(ToHome::StoppedAt(clocks));
                 }
-                ToHome::Taken { epoch, digest, family, sent }
+                ToHome::Stopped { epoch }
+            }
+            Answer::Taken(..) => {
+                return self
+                    .words
+                    .taken
+                    .iter()
+                    .for_each(|frame| self.control.send(frame.clone(), Bytes::new()));
             }
             Answer::Accepted(epoch, digest) => ToHome::Accepted { epoch, digest },
             Answer::Runs(epoch) => ToHome::Runs { epoch },
@@ -216,21 +227,31 @@ impl GuestWarden {
         self.did(ask, None);
     }
 
-    pub(super) fn has_taken(&mut self, ask: Ask, taken: (FamilyImage, Sent), digest: Digest) {
+    /// Sends a report that older homes do not know.
+    pub(super) fn report(&self, message: ToHome) {
+        if self.has_large_moves {
+            self.control.send(message, Bytes::new());
+        }
+    }
+
+    pub(super) fn has_taken(&mut self, ask: Ask, (family, sent): (FamilyImage, Sent), digest: Digest) {
+        let Ask::Take(epoch) = ask else { return };
+        let supplements = self.terms.supplements.then(|| ToHome::Supplements(family.supplements()));
+        let messages = supplements.into_iter().chain([ToHome::Taken { epoch, digest, family, sent }]);
         // What home cannot read would end this connection, and so the family.
-        let message = ToHome::Taken { epoch: self.epoch(), digest, family: taken.0, sent: taken.1 };
-        if let Err(error) = wire::check(&message) {
-            return self.could_not(ask, format!("the family is too large to be moved ({error})"));
+        let frames = messages.map(|message| parts::split(message, self.has_large_moves, ToHome::Part));
+        match frames.collect::<Result<Vec<_>, _>>() {
+            Ok(frames) => {
+                self.words.taken = frames.into_iter().flatten().collect();
+                self.did(ask, Some(digest));
+            }
+            Err(error) => self.could_not(ask, format!("the family is too large to be moved ({error})")),
         }
-        if let ToHome::Taken { family, sent, .. } = message {
-            self.words.taken = Some((family, sent));
-        }
-        self.did(ask, Some(digest));
     }
 
     /// What is of no use any more once the family goes on.
     pub(super) fn forget_taken(&mut self) {
-        self.words.taken = None;
+        self.words.taken = Vec::new();
     }
 
     /// The epoch of what is here.

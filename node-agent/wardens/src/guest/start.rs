@@ -22,6 +22,8 @@ use crate::backlog::Backlog;
 use crate::common::{for_calls, listen};
 use crate::control::Accept;
 use crate::decide;
+use crate::handoff::ToGuest;
+use crate::parts::Assembly;
 use crate::settings::Settings;
 use crate::streams::{Outbox, read};
 
@@ -57,8 +59,16 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
     let control = events.clone();
     let backlog = Backlog::of(&connection);
     let kept = backlog.stream();
+    let mut assembly = Assembly::default();
     read(receiver, Arc::clone(&kept), move |frame| {
-        drop(control.send(Event::Control(frame.map(|(message, _, load)| (message, load)))));
+        let message = match frame {
+            Some((ToGuest::Part(part), _, load)) => {
+                let Some(message) = assembly.add(&part) else { return };
+                Some((message, load))
+            }
+            frame => frame.map(|(message, _, load)| (message, load)),
+        };
+        drop(control.send(Event::Control(message)));
     });
     let mut warden = GuestWarden {
         name: settings.node_name.clone(),
@@ -66,6 +76,7 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
         home_name: offer.home_name,
         home_vdso: None,
         terms: Terms::default(),
+        has_large_moves: false,
         supplements: Vec::new(),
         nice: offer.needs.nice,
         waiter,

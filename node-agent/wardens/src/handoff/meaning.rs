@@ -20,6 +20,7 @@ impl ToGuest {
             ToGuest::NewProgram { .. }
             | ToGuest::End { .. }
             | ToGuest::Here
+            | ToGuest::Part(_)
             | ToGuest::Way(..)
             | ToGuest::Release(_)
             | ToGuest::ReadShared { .. }
@@ -36,6 +37,7 @@ impl ToGuest {
             ToGuest::NewProgram { .. } => "new program",
             ToGuest::End { .. } => "end",
             ToGuest::Here => "here",
+            ToGuest::Part(_) => "part",
             ToGuest::Way(..) => "way",
             ToGuest::Clocks { .. } => "clocks",
             ToGuest::Facts(_) => "facts",
@@ -58,6 +60,9 @@ impl ToHome {
             ToHome::AskClocks(_) => "ask clocks",
             ToHome::AreYouThere => "are you there",
             ToHome::OutOfMemory => "out of memory",
+            ToHome::Part(_) => "part",
+            ToHome::Progress => "progress",
+            ToHome::StoppedAt(_) => "stopped at",
             ToHome::Facts(_) => "facts",
             ToHome::Wish(_) => "wish",
             ToHome::Way(..) => "way",
@@ -86,6 +91,9 @@ impl ToHome {
             | ToHome::AskClocks(_)
             | ToHome::AreYouThere
             | ToHome::OutOfMemory
+            | ToHome::Part(_)
+            | ToHome::Progress
+            | ToHome::StoppedAt(_)
             | ToHome::Wish(_)
             | ToHome::Way(..)
             | ToHome::Released(_)

@@ -19,8 +19,12 @@ impl HomeWarden {
         let answer = match question {
             ToWarden::Prepare => match self.unheard().await {
                 Some(reason) => FromWarden::Refused(vec![reason.into()]),
-                None => self.offer().await,
+                None => {
+                    let _telling = self.tell_progress(&answers);
+                    self.offer().await
+                }
             },
+            ToWarden::Requirements { with_rseq } => FromWarden::Requirements(self.requirements(with_rseq)),
             ToWarden::Move { ref node, accept } => {
                 let _telling = self.tell_progress(&answers);
                 let moved = self.relocate(Some((node, accept))).await;

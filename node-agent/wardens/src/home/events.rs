@@ -103,6 +103,17 @@ impl HomeWarden {
                 tracing::debug!(number, version = facts::version(&facts), "a guest warden");
                 if let Some(guest) = self.guests.get_mut(number) {
                     guest.terms = facts::terms(&facts);
+                    guest.takes_parts = facts::has_large_moves(&facts);
+                }
+            }
+            ToHome::Progress => {
+                if let Some(guest) = self.guests.get_mut(number) {
+                    guest.progress_reports += 1;
+                }
+            }
+            ToHome::StoppedAt(clocks) => {
+                if let Some(guest) = self.guests.get_mut(number) {
+                    guest.stopped_at = Some(clocks);
                 }
             }
             ToHome::Supplements(told) => {
@@ -123,7 +134,11 @@ impl HomeWarden {
                 fail::pass("home", "ask clocks");
                 match Clocks::now() {
                     // As above.
-                    Ok(clocks) => drop(self.guests.say(number, ToGuest::Clocks { question, clocks })),
+                    Ok(clocks) => {
+                        drop(
+                            self.guests.say(number, ToGuest::Clocks { question, clocks: fail::skew(clocks) }),
+                        );
+                    }
                     Err(error) => tracing::error!(%error, "home's clocks cannot be read"),
                 }
             }
@@ -142,10 +157,12 @@ impl HomeWarden {
     /// An agent asks: what needs time waits, unless the family is moving.
     fn on_asked(&mut self, asked: Asked) {
         let answer = match &asked.question {
-            ToWarden::Prepare | ToWarden::Move { .. } | ToWarden::Recall if self.under_way.is_some() => {
+            ToWarden::Prepare | ToWarden::Requirements { .. } | ToWarden::Move { .. } | ToWarden::Recall
+                if self.under_way.is_some() =>
+            {
                 self.failure("busy: moving".to_owned())
             }
-            ToWarden::Prepare | ToWarden::Move { .. } | ToWarden::Recall => {
+            ToWarden::Prepare | ToWarden::Requirements { .. } | ToWarden::Move { .. } | ToWarden::Recall => {
                 return self.waiting.push_back(asked);
             }
             question => self.hear_news(question),
@@ -164,6 +181,7 @@ impl HomeWarden {
             ToWarden::Status
             | ToWarden::Partners
             | ToWarden::Prepare
+            | ToWarden::Requirements { .. }
             | ToWarden::Move { .. }
             | ToWarden::Recall => {}
         }

@@ -13,9 +13,11 @@ use transport::{Epoch, KeyHash};
 
 use super::HomeWarden;
 use crate::backlog::Backlog;
+use crate::clocks::Clocks;
 use crate::control::Accept;
 use crate::handoff::ToGuest;
 use crate::link::Link;
+use crate::parts;
 use crate::streams::Outbox;
 
 /// A guest warden that home is connected to.
@@ -29,6 +31,12 @@ pub(super) struct Guest {
     pub(super) terms: Terms,
     /// For the image that it is about to send.
     pub(super) supplements: Vec<transport::Facts>,
+    /// It takes messages in parts.
+    pub(super) takes_parts: bool,
+    /// How many reports of progress it has sent.
+    pub(super) progress_reports: u64,
+    /// The family's clocks when it last stopped there.
+    pub(super) stopped_at: Option<Clocks>,
     pub(super) link: Link,
     pub(super) control: Outbox<ToGuest>,
     /// What it makes home keep.
@@ -42,6 +50,19 @@ pub(super) struct Guest {
 impl Guest {
     pub(super) fn seat(&self) -> Seat {
         Seat::Guest(Incarnation(self.number))
+    }
+
+    /// Sends a message that may exceed a frame.
+    ///
+    /// # Errors
+    /// If it is too large for this guest.
+    pub(super) fn send_large(&self, message: ToGuest) -> Result<(), String> {
+        let frames = parts::split(message, self.takes_parts, ToGuest::Part).map_err(|error| {
+            let next = if self.takes_parts { "" } else { "; upgrade homing there" };
+            format!("the family is too large for {} ({error}){next}", self.node)
+        })?;
+        frames.into_iter().for_each(|frame| self.control.send(frame, Bytes::new()));
+        Ok(())
     }
 
     /// Whether shared memory can go there.

@@ -20,9 +20,9 @@ use migration::travel::tracking::SharedWritten;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::HomeWarden;
 use super::leavers::{Leaver, Leaving, go_on};
 use super::peer::COPY_LIMIT;
+use super::{HomeWarden, claims};
 use crate::bulk::{Rest, Source};
 use crate::common::describe;
 
@@ -30,6 +30,7 @@ impl HomeWarden {
     /// The address range that will be homing's own in every process of the family.
     pub(super) fn choose_foothold(&mut self) -> Result<(), String> {
         self.sharers = Sharers::of(self.pid).map_err(describe)?;
+        self.under_way()?.claims = claims::take(&self.sharers.pids).map_err(|busy| busy.to_string())?;
         let mut taken = Layout::default();
         for pid in &self.sharers.pids {
             let layout = movable_layout(*pid, &Side::Home);
@@ -57,6 +58,8 @@ impl HomeWarden {
         self.sent(dialled).await?;
         let (mut leavers, mut sources) = (Vec::new(), Vec::new());
         for pid in self.sharers.pids.clone() {
+            // The connections are served by this thread, too.
+            tokio::task::yield_now().await;
             let tracked = self.track(pid);
             if tracked.is_err() && self.has_dropped_out(pid) {
                 continue;
@@ -93,6 +96,7 @@ impl HomeWarden {
         let images = leaving.0.iter().filter_map(|leaver| leaver.image.clone());
         moving.family = FamilyImage { processes: images.collect() };
         moving.leaving = leaving;
+        self.rseq_bytes = moving.family.threads().map(|thread| thread.rseq.size).max().unwrap_or(0);
         let (sent, sum) = self.sent(taken?).await?;
         let moving = self.under_way()?;
         moving.sent += sent;

@@ -8,7 +8,7 @@ use migration::travel::precopy::BYTES_MIN;
 use migration::travel::reports::Reports;
 
 use super::HomeWarden;
-use super::state::private_bytes;
+use super::footprint::Footprint;
 use crate::common::describe;
 
 /// What there is of the programs that leave home together: all who see each other's memory.
@@ -73,7 +73,11 @@ impl HomeWarden {
     }
 
     /// Stops a program where it is and finds room for injected code, unless that was found before.
-    fn stop_at_home(&self, pid: u32, area: Option<HealingArea>) -> Result<(Frozen, HealingArea), String> {
+    pub(super) fn stop_at_home(
+        &self,
+        pid: u32,
+        area: Option<HealingArea>,
+    ) -> Result<(Frozen, HealingArea), String> {
         let frozen = Frozen::new(pid, &self.waiter).map_err(describe)?;
         let area = self
             .check_frozen(&frozen)
@@ -89,13 +93,15 @@ impl HomeWarden {
 
     /// Has a program's writes tracked, if it has enough memory to make that worth a stop of a millisecond.
     pub(super) fn track(&self, pid: u32) -> Result<Option<(Option<Reports>, HealingArea)>, String> {
-        if private_bytes(pid).map_err(describe)? < TRACKED_BYTES_MIN {
+        if Footprint::of(pid).map_err(describe)?.private_bytes < TRACKED_BYTES_MIN {
             return Ok(None);
         }
         let (mut frozen, area) = self.stop_at_home(pid, None)?;
         let tracker = watch::writes(&mut frozen, &area, &self.waiter).map_err(describe);
+        // Some kernels let only the tracer write to program text.
+        let erased = area.erase();
         frozen.thaw();
-        area.erase().map_err(describe)?;
+        erased.map_err(describe)?;
         Ok(Some((tracker?, area)))
     }
 }
@@ -104,9 +110,9 @@ impl HomeWarden {
 pub(super) fn go_on(Leaving(leavers): Leaving) {
     for Leaver { frozen, area, .. } in leavers {
         if let (Some(frozen), Some(area)) = (frozen, area) {
-            frozen.thaw();
             // The page stays a private copy until a later move drops it.
             let _ = area.erase();
+            frozen.thaw();
         }
     }
 }

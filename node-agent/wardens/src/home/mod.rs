@@ -1,9 +1,11 @@
 //! The home warden: keeps the deputies of one family, and alone grants its epochs.
 
 mod asks;
+mod claims;
 mod end;
 mod epoch;
 mod events;
+mod footprint;
 mod guests;
 mod leave;
 mod leavers;
@@ -12,6 +14,7 @@ mod link;
 mod openings;
 mod pace;
 mod peer;
+mod probes;
 mod program;
 mod readers;
 mod recall;
@@ -118,6 +121,8 @@ struct HomeWarden {
     loans: ways::Loans,
     /// What the program that is away uses at most of a processor, if it was started so.
     level: Option<Level>,
+    /// The largest rseq area of the family when it left home.
+    rseq_bytes: u32,
     /// What the program that leaves may do here while it is away, if that is less than its user may.
     bounds: Option<Bounds>,
     /// When to look for threads that have been without work for a while.
@@ -187,6 +192,7 @@ pub(super) async fn run(pid: u32, settings: &Settings) -> Result<(), String> {
         openings: Openings::default(),
         loans: ways::Loans::default(),
         level: None,
+        rseq_bytes: 0,
         bounds: None,
         doze: None,
         visitors: Visitors::default(),

@@ -11,6 +11,7 @@ use ipc_home::guest::Terms;
 use ipc_home::protocol::FromBody;
 use migration::travel::handoff::{Answer, Ask, Incarnation, Seat};
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use transport::channel::Channel;
 use transport::endpoint::{CODE_DONE, Connection, Peer as Caller, WardenEndpoint};
 use transport::frame::{FrameReceiver, FrameSender};
@@ -25,11 +26,12 @@ use super::pace::{ENDS, Over};
 use crate::backlog::{Backlog, Stream};
 use crate::common::{describe, done};
 use crate::control::Accept;
-use crate::decide::HomeEvent;
+use crate::decide::{HomeEvent, pursuit};
 use crate::facts;
 use crate::handoff::{ToGuest, ToHome};
 use crate::link::Link;
 use crate::memory::{Fetch, Fetched};
+use crate::parts::Assembly;
 use crate::streams::{Outbox, read};
 
 impl HomeWarden {
@@ -57,8 +59,16 @@ impl HomeWarden {
             dialled.inspect_err(|_| self.decide(HomeEvent::Gone(Incarnation(number))))?;
         let (events, backlog) = (self.events.clone(), Backlog::of(&connection));
         let control = backlog.stream();
+        let mut assembly = Assembly::default();
         read(receiver, Arc::clone(&control), move |frame| {
-            drop(events.send(Event::Control(number, frame.map(|(message, _, load)| (message, load)))));
+            let message = match frame {
+                Some((ToHome::Part(part), _, load)) => {
+                    let Some(message) = assembly.add(&part) else { return };
+                    Some((message, load))
+                }
+                frame => frame.map(|(message, _, load)| (message, load)),
+            };
+            drop(events.send(Event::Control(number, message)));
         });
         let (streams, events, lines) = (connection.clone(), self.events.clone(), self.lines.numbers());
         let kept = Arc::clone(&backlog);
@@ -89,6 +99,9 @@ impl HomeWarden {
             accept,
             connection,
             terms,
+            takes_parts: false,
+            progress_reports: 0,
+            stopped_at: None,
             link,
             control,
             backlog,
@@ -121,7 +134,7 @@ impl HomeWarden {
     /// Waits for the answer of the guest warden of this number to what it was asked; everything else that happens meanwhile
     /// is done.
     pub(super) async fn answer_of(&mut self, number: u64, ask: Ask) -> Result<ToHome, String> {
-        let limit = if matches!(ask, Ask::Copy(_)) { COPY_LIMIT } else { STEP_LIMIT };
+        let limit = if matches!(ask, Ask::Copy(_)) { COPY_LIMIT } else { self.step_limit() };
         self.hear(number, limit, |message| {
             let answer = message.answer().filter(|answer| ask.is_answered_by(*answer));
             answer.map(|answer| match (answer, message) {
@@ -132,14 +145,30 @@ impl HomeWarden {
         .await
     }
 
-    /// Waits for a word of it.
+    /// Returns the time for one step of a migration, whose work grows with the family.
+    pub(super) fn step_limit(&self) -> Duration {
+        let (processes, threads) = match (&self.deputy, &self.under_way) {
+            (Some(deputy), _) => (deputy.pids().count(), deputy.threads()),
+            (None, Some(moving)) => (moving.family.processes.len(), moving.family.threads().count()),
+            (None, None) => (0, 0),
+        };
+        STEP_LIMIT + pursuit::allowance(processes, threads)
+    }
+
+    /// Returns a value that changes while memory is transferred to or from this guest.
+    fn progress_of(&self, number: u64) -> (u64, Option<u64>) {
+        (self.progress.get().1, self.guests.get(number).map(|guest| guest.progress_reports))
+    }
+
+    /// Waits for a message of a guest warden. The time limit starts again whenever memory is transferred, up to [`COPY_LIMIT`].
     pub(super) async fn hear<T>(
         &mut self,
         number: u64,
         limit: Duration,
         wanted: impl Fn(&ToHome) -> Option<Result<T, String>>,
     ) -> Result<T, String> {
-        let deadline = tokio::time::Instant::now() + limit;
+        let began = Instant::now();
+        let (mut deadline, mut progress) = (began + limit, self.progress_of(number));
         loop {
             let heard = |home: &mut HomeWarden| {
                 let words = home.unclaimed.iter().enumerate().filter(|(_, (guest, _))| *guest == number);
@@ -155,14 +184,22 @@ impl HomeWarden {
                 let has_program = !home.programs.are_starting() && home.programs.are_waiting();
                 has_program.then_some(Heard::Program)
             };
-            match self.until(deadline, heard).await {
+            match self.until(deadline.min(Instant::now() + PROGRESS_POLL), heard).await {
                 Ok(Some(Heard::Answer(answer))) => return answer,
                 Ok(Some(Heard::Program)) => Box::pin(self.send_programs()).await,
                 Err(Over) => return Err(ENDS.to_owned()),
+                Ok(None) if self.progress_of(number) != progress => {
+                    progress = self.progress_of(number);
+                    deadline = (Instant::now() + limit).min(began + COPY_LIMIT);
+                    if began.elapsed() >= COPY_LIMIT {
+                        return Err(format!("the network is too slow: {} min", COPY_LIMIT.as_secs() / 60));
+                    }
+                }
+                Ok(None) if Instant::now() < deadline => {}
                 Ok(None) => {
                     let states = self.deputy.as_ref().map(Deputy::states);
                     tracing::warn!(?states, "the guest warden did not answer");
-                    return Err(format!("the guest warden did not answer within {limit:?}"));
+                    return Err(format!("the guest warden did not answer within {}s", limit.as_secs()));
                 }
             }
         }
@@ -233,7 +270,10 @@ fn serve_fetches(
     });
 }
 
-/// For one step of the guest warden, the last pages that it sends among them; what it sends while the family runs apart.
+/// Between two checks whether memory is still being transferred.
+const PROGRESS_POLL: Duration = Duration::from_secs(1);
+
+/// For one step of the guest warden with a small family, while no memory is transferred.
 pub(super) const STEP_LIMIT: Duration = Duration::from_secs(10);
 
 /// For all rounds of pre-copy. The family runs meanwhile, so this only ends what would never end.

@@ -160,7 +160,7 @@ impl HomeWarden {
                 staging.clear(&mut remote)?;
             }
             if !still {
-                staging.extend(&mut remote, &layout)?;
+                staging.extend(&mut remote, &layout, &gone)?;
             }
             let task = remote.release()?;
             if still {

@@ -11,6 +11,7 @@ use migration::travel::image::FamilyImage;
 use transport::Epoch;
 
 use super::HomeWarden;
+use super::claims::Claims;
 use super::guests::GONE;
 use super::leavers::Leaving;
 use super::summons::CONFINED;
@@ -34,6 +35,8 @@ pub(super) struct Move {
     pub(super) sent: Sent,
     /// What there is of a program that leaves home.
     pub(super) leaving: Leaving,
+    /// On the processes that leave home.
+    pub(super) claims: Claims,
     /// The family as it was captured.
     pub(super) family: FamilyImage,
     /// What a seat is doing, if something waits for it.
@@ -226,6 +229,7 @@ impl Move {
             pages: None,
             sent: Sent::default(),
             leaving: Leaving::default(),
+            claims: Claims::default(),
             family: FamilyImage::default(),
             step: None,
             effects_before: 0,

@@ -11,10 +11,11 @@ use migration::leave::obstacles;
 use migration::leave::sharers::Sharers;
 use migration::procfs;
 use migration::travel::layout::{self, Side};
-use migration::travel::pages::{self};
 use rustix::process::{Pid, getpriority_process};
 use transport::text::few;
 
+use super::claims;
+use super::footprint::Footprint;
 use super::leave::common_level;
 use super::{HomeWarden, readers};
 use crate::bulk::Sent;
@@ -25,15 +26,15 @@ use crate::control::{FromWarden, MoveReport, Needs, Offer, ProcessStatus, Warden
 impl HomeWarden {
     pub(super) async fn offer(&mut self) -> FromWarden {
         let deadline = Instant::now() + VFORK_PATIENCE;
-        let mut needs = self.needs();
+        let mut needs = self.needs().await;
         while needs.as_ref().is_err_and(|reasons| reasons.iter().all(|reason| obstacles::is_passing(reason)))
             && Instant::now() < deadline
         {
             tokio::time::sleep(VFORK_LOOK).await;
-            needs = self.needs();
+            needs = self.needs().await;
         }
         self.user = needs.as_ref().ok().map(|needs| needs.uid).or(self.user);
-        match needs {
+        match needs.and_then(|needs| self.timer_obstacle().map_or(Ok(needs), |reason| Err(vec![reason]))) {
             Ok(needs) => FromWarden::Offer(Offer {
                 process: self.process,
                 home_name: self.settings.node_name.clone(),
@@ -47,12 +48,12 @@ impl HomeWarden {
     }
 
     /// What the family needs, or why it cannot move. Nothing is stopped for it.
-    pub(super) fn needs(&mut self) -> Result<Needs, Vec<String>> {
+    async fn needs(&mut self) -> Result<Needs, Vec<String>> {
         let unreadable = |error: std::io::Error| vec![self.reason(describe(error))];
         let pid = self.living();
         let uid = owner(pid).map_err(unreadable)?;
         let mut needs = Needs {
-            memory_bytes: resident_bytes(pid).map_err(unreadable)?,
+            memory_bytes: Footprint::of(pid).map_err(unreadable)?.total_bytes,
             processes: 1,
             threads: u32::try_from(procfs::threads(pid).map_err(unreadable)?.len()).unwrap_or(u32::MAX),
             uid,
@@ -64,11 +65,12 @@ impl HomeWarden {
             return Ok(needs);
         }
         let sharers = Sharers::of(pid).map_err(unreadable)?;
-        let mut reasons = self.ties(pid).map_err(unreadable)?;
+        claims::check(&sharers.pids).map_err(|busy| vec![busy.to_string()])?;
+        let mut reasons = self.ties(pid).await.map_err(unreadable)?;
         reasons.extend(self.stays());
         for other in sharers.pids.iter().copied().filter(|other| *other != pid) {
             // One that has ended shares nothing any more.
-            let Ok(ties) = self.ties(other) else { continue };
+            let Ok(ties) = self.ties(other).await else { continue };
             if !ties.is_empty() && self.has_dropped_out(other) {
                 continue;
             }
@@ -76,21 +78,28 @@ impl HomeWarden {
             needs.processes += 1;
             needs.threads +=
                 procfs::threads(other).map_or(0, |threads| u32::try_from(threads.len()).unwrap_or(0));
-            needs.memory_bytes += resident_bytes(other).unwrap_or(0);
+            needs.memory_bytes += Footprint::of(other).unwrap_or_default().total_bytes;
         }
         if sharers.shares_memory() {
             reasons.extend(sharers.obstacles());
             // Each of them counts what it has touched of it.
-            let counted: u64 = sharers.pids.iter().map(|pid| shared_bytes(*pid)).sum();
+            let counted: u64 =
+                sharers.pids.iter().map(|pid| Footprint::of(*pid).unwrap_or_default().shared_bytes).sum();
             needs.memory_bytes = needs.memory_bytes.saturating_sub(counted) + sharers.shared_bytes();
+        }
+        if !reasons.is_empty() {
+            // The tracer or the userfaultfd may be those of a migration that has begun meanwhile.
+            claims::check(&sharers.pids).map_err(|busy| vec![busy.to_string()])?;
         }
         self.sharers = sharers;
         if reasons.is_empty() { Ok(needs) } else { Err(reasons) }
     }
 
     /// What keeps one process from leaving.
-    fn ties(&self, pid: u32) -> io::Result<Vec<String>> {
-        let mut reasons = ties(pid)?;
+    async fn ties(&self, pid: u32) -> io::Result<Vec<String>> {
+        // On another thread, so that the agent is sent progress reports while a large family is inspected.
+        let inspection = tokio::task::spawn_blocking(move || ties(pid));
+        let mut reasons = tokio::time::timeout(INSPECTION_MAX, inspection).await???;
         if let Some(bounds) = self.bounds_at_home()? {
             reasons.extend(bounds.ties(pid)?);
             reasons.extend(super::openings::confined_tie(pid)?);
@@ -129,7 +138,7 @@ impl HomeWarden {
     }
 
     /// All processes of the family; at home those that would leave together.
-    fn pids(&self) -> Vec<u32> {
+    pub(super) fn pids(&self) -> Vec<u32> {
         match &self.deputy {
             Some(deputy) => deputy.pids().collect(),
             None if self.sharers.pids.is_empty() => vec![self.pid],
@@ -258,32 +267,11 @@ fn owner(pid: u32) -> io::Result<u32> {
     Ok(uids.split_whitespace().next().and_then(|uid| uid.parse().ok()).unwrap_or(0))
 }
 
-/// What a process has touched of the memory that it shares.
-fn shared_bytes(pid: u32) -> u64 {
-    let counted = procfs::status_value(&pid.to_string(), "RssShmem").unwrap_or_default();
-    counted.split_whitespace().next().and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) << 10
-}
-
-pub(super) fn resident_bytes(pid: u32) -> std::io::Result<u64> {
-    Ok(statm(pid)?.0)
-}
-
-/// What is in memory and is not a file's.
-pub(super) fn private_bytes(pid: u32) -> std::io::Result<u64> {
-    let (resident, shared) = statm(pid)?;
-    Ok(resident.saturating_sub(shared))
-}
-
-/// Resident bytes, and those of them that belong to files.
-fn statm(pid: u32) -> std::io::Result<(u64, u64)> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/statm"))?;
-    let mut words = text.split_whitespace().skip(1).map(|word| word.parse::<u64>().unwrap_or(0));
-    let (resident, shared) = (words.next().unwrap_or(0), words.next().unwrap_or(0));
-    Ok((resident * pages::PAGE, shared * pages::PAGE))
-}
-
 /// A child of vfork(2) that has not started its program by then may never do so.
 const VFORK_PATIENCE: Duration = Duration::from_secs(1);
+
+/// For one process, whose mapped files may be on a file system that does not answer.
+const INSPECTION_MAX: Duration = Duration::from_secs(30);
 
 /// Between two looks at it.
 const VFORK_LOOK: Duration = Duration::from_millis(5);

@@ -10,7 +10,8 @@ use transport::Epoch;
 
 use super::HomeWarden;
 use super::guests::{GONE, Guest};
-use super::peer::STEP_LIMIT;
+use crate::clocks::Clocks;
+use crate::common::describe;
 use crate::handoff::{ToGuest, ToHome};
 
 impl HomeWarden {
@@ -181,7 +182,31 @@ impl HomeWarden {
         let moving = self.under_way()?;
         moving.sent += sent;
         moving.family = family;
+        self.wait_for_clocks(number).await?;
         Ok(digest)
+    }
+
+    /// Keeps the family stopped until home's clocks, by which it will run next, have reached the time that it may have seen.
+    ///
+    /// They fall behind the guest's by drift, and while home is suspended.
+    async fn wait_for_clocks(&mut self, number: u64) -> Result<(), String> {
+        let stopped_at = self.guests.get_mut(number).and_then(|guest| guest.stopped_at.take());
+        let Some(stopped_at) = stopped_at else { return Ok(()) };
+        let lead = stopped_at.lead_over(Clocks::now().map_err(describe)?);
+        if lead > CLOCK_WAIT_MAX {
+            tracing::warn!(
+                ?lead,
+                "home's clocks are behind the program's, whose monotonic clocks will step back"
+            );
+        } else if !lead.is_zero() {
+            tracing::info!(?lead, "waiting for home's clocks to reach the program's");
+            let caught_up = async {
+                tokio::time::sleep(lead).await;
+                Ok(())
+            };
+            self.while_wanted(caught_up).await?;
+        }
+        Ok(())
     }
 
     /// The family becomes complete there.
@@ -194,9 +219,10 @@ impl HomeWarden {
                 // One that has just ended has none.
                 process.supplement.limits = Limits::of(process.pid).ok();
             }
-            self.guests.say(number, ToGuest::Supplements(family.supplements()))?;
+            self.guests.get(number).ok_or(GONE)?.send_large(ToGuest::Supplements(family.supplements()))?;
         }
-        self.guests.say(number, ToGuest::Accept { epoch, digest, family, transfer })?;
+        let accept = ToGuest::Accept { epoch, digest, family, transfer };
+        self.guests.get(number).ok_or(GONE)?.send_large(accept)?;
         self.answer_of(number, Ask::Accept(epoch, digest)).await?;
         Ok(())
     }
@@ -231,7 +257,7 @@ impl HomeWarden {
         trouble: &str,
         threads: impl Fn(&Deputy) -> Vec<String>,
     ) -> Result<(), String> {
-        let deadline = tokio::time::Instant::now() + STEP_LIMIT;
+        let deadline = tokio::time::Instant::now() + self.step_limit();
         let left = |home: &HomeWarden| home.deputy.as_ref().map_or_else(Vec::new, &threads);
         let none = self.until(deadline, |home| left(home).is_empty().then_some(())).await;
         match none {
@@ -244,3 +270,6 @@ impl HomeWarden {
 /// What a program may stand still for while the rest of its memory is sent. Goal is less by far; but a rate that was
 /// measured on a busy machine tells little.
 const REST_MAX: Duration = Duration::from_secs(5);
+
+/// The longest pause that is preferred to a monotonic clock that steps back.
+const CLOCK_WAIT_MAX: Duration = Duration::from_secs(120);

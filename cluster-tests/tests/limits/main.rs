@@ -1,0 +1,36 @@
+//! Programs at the limits that the manual states, with unusual layouts, and refusals that must come before a move begins.
+#![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
+
+mod kernel;
+mod memory;
+mod refusals;
+mod sizes;
+mod subject;
+
+use std::process::ExitCode;
+
+use cluster_tests::harness::Tests;
+use cluster_tests::lab::Ground::{Machines, Namespaces};
+use cluster_tests::lab::machines::{Kernel, Machine};
+use cluster_tests::support::is_full;
+
+fn main() -> ExitCode {
+    let tests = Tests::new()
+        .on(Namespaces, "the_most_threads_move_out_on_and_home", sizes::threads)
+        .on(Namespaces, "threads_that_were_made_away_come_home", sizes::threads_made_away)
+        .on(Namespaces, "hundreds_of_processes_move_together", sizes::family)
+        .on(Namespaces, "an_unlimited_stack_does_not_lengthen_the_return", memory::unlimited_stack)
+        .on(Namespaces, "a_step_lasts_as_long_as_memory_is_sent", memory::slow_network)
+        .on(Namespaces, "sparse_memory_stays_sparse", memory::sparse)
+        .on(Namespaces, "the_monotonic_clock_does_not_step_back_after_home_has_slept", memory::clock)
+        .on(Namespaces, "timers_and_filters_of_threads_are_refused_before_the_move", refusals::early)
+        .on(Namespaces, "a_family_is_taken_by_one_move_at_a_time", refusals::concurrent)
+        .on(Namespaces, "a_process_that_ends_under_a_move_is_reported_as_ended", refusals::ended);
+    if !is_full() {
+        return tests.run();
+    }
+    tests
+        .on(Namespaces, "the_most_mappings_move_out_on_and_home", sizes::mappings)
+        .on(Machines(Machine::with(Kernel::ALL[1])), "debians_kernel_is_home_and_guest", kernel::debian)
+        .run()
+}

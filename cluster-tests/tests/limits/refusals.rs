@@ -1,0 +1,88 @@
+//! Refusals that come before a move begins, with the true reason.
+
+use cluster_tests::lab::{Ground, Lab, Program, User, kill, resume};
+use cluster_tests::support::{PATIENCE, cluster, migrate, wait_for};
+
+use crate::subject::{Subject, assert_refused, suspended_warden};
+
+pub(crate) fn early(ground: Ground) {
+    let lab = cluster(ground, 2);
+    let start = |script: &str| {
+        let script = format!("{script}\nprint('ready', flush=True)\nimport time; time.sleep(1000)");
+        let running =
+            lab.node(1).exec(&Program::new("python3").args(&["-c", &script]).user(User::Worker)).unwrap();
+        running.wait_for_output(PATIENCE, |output| output == b"ready\n").unwrap();
+        running
+    };
+    let profiled = start(&format!("{HANDLER}; signal.setitimer(signal.ITIMER_PROF, 100, 100)"));
+    assert_refused(&lab, profiled.pid(), "setitimer");
+    let filtered = start(FILTERED_THREAD);
+    assert_refused(&lab, filtered.pid(), "seccomp");
+    let only_handler = start(HANDLER);
+    migrate(&lab, only_handler.pid(), "n2");
+}
+
+/// An agent learns the members of a family only some time after a move has begun, so the wardens must exclude each other.
+pub(crate) fn concurrent(ground: Ground) {
+    let lab = Lab::new(ground, 2).unwrap();
+    lab.start_distrustful(&[("HOMING_FAIL", "home.to stop:stop")]).unwrap();
+    let home = lab.node(1);
+    let mut subject = Subject::start(&lab, "family 2");
+    let memory = format!("/proc/{}/mem", subject.running.child("limits", PATIENCE).unwrap().pid);
+    let is_claimed = || home.run(&["flock", "--nonblock", &memory, "true"]).is_err();
+
+    // This stands for a warden that the agent knows nothing of yet.
+    let script = "exec 3<$0; flock 3; echo locked; read line";
+    let mut rival =
+        home.exec(&Program::new("bash").args(&["-c", script, &memory]).user(User::Worker)).unwrap();
+    let input = rival.stdin().unwrap();
+    rival.wait_for_output(PATIENCE, |output| output == b"locked\n").unwrap();
+    assert_refused(&lab, subject.pid(), "busy: another move");
+    drop(input);
+    rival.finish(PATIENCE).unwrap();
+    assert!(!is_claimed());
+
+    let order = home.start_homing(&["move", &subject.pid().to_string(), "n2"]).unwrap();
+    let warden = suspended_warden(home);
+    assert!(is_claimed());
+    resume(warden);
+    assert_eq!(order.finish(PATIENCE).unwrap().code, 0);
+    assert_eq!(subject.ask("check"), "ok");
+}
+
+pub(crate) fn ended(ground: Ground) {
+    let lab = cluster(ground, 2);
+    let home = lab.node(1);
+    for round in 0..ROUNDS {
+        // Releasing this much memory keeps the process in its exit for a while.
+        let subject = Subject::start(&lab, "heap 128");
+        let order = home.start_homing(&["move", "--dry-run", &subject.pid().to_string(), "n2"]).unwrap();
+        if round % 2 == 1 {
+            wait_for("a warden", || !home.home_wardens().is_empty() || order.whole().has_ended());
+        }
+        kill(subject.running.outer_pid());
+        let finished = order.finish(PATIENCE).unwrap();
+        let errors = String::from_utf8_lossy(&finished.errors);
+        let is_ended = errors.contains("has ended") || errors.contains("has no process");
+        assert!(finished.code == 0 || is_ended && !errors.contains("doctor"), "{}: {errors}", finished.code);
+    }
+}
+
+const ROUNDS: u32 = 8;
+
+const HANDLER: &str = "import signal; signal.signal(signal.SIGPROF, print)";
+
+const FILTERED_THREAD: &str = r#"
+import ctypes, struct, threading, time
+def filtered():
+    libc = ctypes.CDLL(None)
+    allow = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0x7fff0000))
+    PR_SET_NO_NEW_PRIVS, PR_SET_SECCOMP, SECCOMP_MODE_FILTER = 38, 22, 2
+    assert libc.prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
+    assert libc.prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, struct.pack("HxxxxxxQ", 1, ctypes.addressof(allow))) == 0
+    installed.set()
+    time.sleep(1000)
+installed = threading.Event()
+threading.Thread(target=filtered).start()
+installed.wait()
+"#;

@@ -1,0 +1,41 @@
+//! The largest programs that may move, and the smallest that may not.
+
+use cluster_tests::lab::Ground;
+use cluster_tests::support::{cluster, migrate, times};
+
+use crate::subject::{Subject, assert_refused};
+
+pub(crate) fn threads(ground: Ground) {
+    at_the_limit(ground, "threads", 4096, "4097 threads");
+}
+
+pub(crate) fn mappings(ground: Ground) {
+    at_the_limit(ground, "mappings", 30_000, "30001 mappings");
+}
+
+fn at_the_limit(ground: Ground, kind: &str, most: u32, refusal: &str) {
+    let lab = cluster(ground, 3);
+    let mut subject = Subject::start(&lab, &format!("{kind} {most}"));
+    ["n2", "n3", "home"].into_iter().for_each(|to| subject.go(&lab, to));
+    drop(subject);
+    let subject = Subject::start(&lab, &format!("{kind} {}", most + 1));
+    assert_refused(&lab, subject.pid(), refusal);
+}
+
+/// Their image exceeds one message.
+pub(crate) fn threads_made_away(ground: Ground) {
+    let lab = cluster(ground, 2);
+    let mut subject = Subject::start(&lab, "threads 400 later");
+    migrate(&lab, subject.pid(), "n2");
+    assert_eq!(subject.ask("grow"), "ready");
+    subject.go(&lab, "home");
+}
+
+pub(crate) fn family(ground: Ground) {
+    let lab = cluster(ground, 2);
+    let processes = times(100, 340);
+    let mut subject = Subject::start(&lab, &format!("family {processes}"));
+    subject.go(&lab, "n2");
+    assert_eq!(lab.node(2).bodies().unwrap().len(), processes);
+    subject.go(&lab, "home");
+}

@@ -1,0 +1,85 @@
+//! The program `limits.c`, run by an ordinary user at `n1`.
+
+use std::io::Write;
+use std::process::ChildStdin;
+
+use cluster_tests::lab::{Lab, LabNode, Program, Running, User, is_suspended};
+use cluster_tests::programs::HostileProgram;
+use cluster_tests::support::{PATIENCE, migrate, wait_for};
+
+pub(crate) struct Subject {
+    pub(crate) running: Running,
+    input: ChildStdin,
+    lines: usize,
+}
+
+impl Subject {
+    pub(crate) fn start(lab: &Lab, arguments: &str) -> Subject {
+        Subject::start_after(lab, ":", arguments)
+    }
+
+    /// Starts it after a shell command, and waits until it is ready.
+    pub(crate) fn start_after(lab: &Lab, command: &str, arguments: &str) -> Subject {
+        let home = lab.node(1);
+        if home.run(&["test", "-e", PATH]).is_err() {
+            let directory = tempfile::tempdir().unwrap();
+            home.install(&HostileProgram::Limits.build(directory.path()).unwrap(), PATH).unwrap();
+        }
+        let script = format!("{command} && exec {PATH} {arguments}");
+        let mut running = home.exec(&Program::new("bash").args(&["-c", &script]).user(User::Worker)).unwrap();
+        let mut subject = Subject { input: running.stdin().unwrap(), running, lines: 0 };
+        assert_eq!(subject.next_line(), "ready");
+        subject
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        self.running.pid()
+    }
+
+    pub(crate) fn ask(&mut self, command: &str) -> String {
+        writeln!(self.input, "{command}").unwrap();
+        self.next_line()
+    }
+
+    /// Moves it and has it check itself there.
+    pub(crate) fn go(&mut self, lab: &Lab, to: &str) {
+        migrate(lab, self.pid(), to);
+        assert_eq!(self.ask("check"), "ok", "at {to}");
+    }
+
+    fn next_line(&mut self) -> String {
+        let index = self.lines;
+        self.lines += 1;
+        let has_it = |output: &[u8]| output.split(|byte| *byte == b'\n').count() > index + 1;
+        self.running.wait_for_output(PATIENCE, has_it).unwrap();
+        String::from_utf8_lossy(&self.running.output_so_far()).lines().nth(index).unwrap().to_owned()
+    }
+}
+
+/// Asserts that `move`, its dry run and `why` all name this reason, and that the first two refuse.
+pub(crate) fn assert_refused(lab: &Lab, pid: u32, reason: &str) {
+    let (home, pid) = (lab.node(1), pid.to_string());
+    for command in [&["move", "--dry-run", &pid, "n2"][..], &["move", &pid, "n2"]] {
+        let refused = home.homing(command).unwrap();
+        let errors = String::from_utf8_lossy(&refused.errors);
+        assert!(
+            refused.code == REFUSED && errors.contains(reason),
+            "{command:?}: {}, {errors}",
+            refused.code
+        );
+    }
+    let why = home.homing(&["why", &pid]).unwrap().text();
+    assert!(why.contains(reason), "{why}");
+}
+
+/// Waits until `HOMING_FAIL` has suspended a home warden.
+pub(crate) fn suspended_warden(home: &LabNode) -> u32 {
+    let find = || home.home_wardens().into_iter().find(|warden| is_suspended(*warden));
+    wait_for("a warden that is about to stop the family", || find().is_some());
+    find().unwrap()
+}
+
+const PATH: &str = "/tmp/limits";
+
+/// Exit code: it cannot move now.
+const REFUSED: i32 = 6;

@@ -1,0 +1,44 @@
+//! Keeps sparse memory sparse where the kernel would back each written page with a transparent huge page.
+//!
+//! The kernel allocates a huge page only for a block of 2 MiB that has no page table yet. The sender names one empty page in each
+//! block that it will not fill, and reading that page while huge pages are switched off creates the table. Unlike
+//! `MADV_NOHUGEPAGE`, which cannot be undone, this leaves no mark on the mapping, and blocks that arrive whole become huge pages.
+
+use crate::process::batch::Batch;
+use crate::process::remote::Remote;
+use crate::process::tracee::TraceError;
+use crate::travel::image::{Backing, Layout};
+use crate::travel::pages::{PAGE, Run};
+
+/// Prevents huge pages in the blocks in which these empty ranges begin.
+pub(crate) fn prevent(remote: &mut Remote<'_>, layout: &Layout, holes: &[Run]) -> Result<(), TraceError> {
+    // A read of any other page might wait for home.
+    let is_anonymous = |page: &u64| {
+        let vma = layout.vmas.get(layout.vmas.partition_point(|vma| vma.end <= *page));
+        vma.is_some_and(|vma| vma.start <= *page && matches!(vma.backing, Backing::Zero | Backing::Stack))
+    };
+    prevent_at(remote, &holes.iter().map(|hole| hole.start).filter(is_anonymous).collect::<Vec<_>>())
+}
+
+/// Prevents huge pages in the blocks of these pages of anonymous memory.
+pub(crate) fn prevent_at(remote: &mut Remote<'_>, pages: &[u64]) -> Result<(), TraceError> {
+    if pages.is_empty() {
+        return Ok(());
+    }
+    let Some(restore) = switch_off(remote)? else { return Ok(()) };
+    let mut batch = Batch::default();
+    for page in pages {
+        batch.attempt(libc::SYS_madvise, [*page, PAGE, libc::MADV_POPULATE_READ as u64, 0, 0, 0]);
+    }
+    batch.attempt(libc::SYS_prctl, restore);
+    batch.run(remote)
+}
+
+/// Switches huge pages off for a process. Returns the arguments of the `prctl` that restores its setting.
+pub(crate) fn switch_off(remote: &mut Remote<'_>) -> Result<Option<[u64; 6]>, TraceError> {
+    let (get, set) = (libc::PR_GET_THP_DISABLE as u64, libc::PR_SET_THP_DISABLE as u64);
+    let Ok(setting) = remote.call(libc::SYS_prctl, [get, 0, 0, 0, 0, 0])? else { return Ok(None) };
+    let switched = remote.call(libc::SYS_prctl, [set, 1, 0, 0, 0, 0])?;
+    // The higher bits are flags, such as `PR_THP_DISABLE_EXCEPT_ADVISED`.
+    Ok(switched.ok().map(|_| [set, setting & 1, setting & !1, 0, 0, 0]))
+}

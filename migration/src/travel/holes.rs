@@ -1,0 +1,45 @@
+//! Finds the blocks of a mapping that must not become huge pages at the receiver, see [`crate::arrive::huge_pages`].
+
+use rangemap::RangeSet;
+
+use crate::travel::image::Vma;
+use crate::travel::pages::Run;
+
+/// Appends one empty page for each block that `content` fills in part and of which nothing was `sent` before.
+pub(super) fn find(holes: &mut Vec<Run>, vma: &Vma, content: &RangeSet<u64>, sent: &RangeSet<u64>) {
+    let block_of = |address: u64| address & !(BLOCK_BYTES - 1);
+    // Only the first and the last block of a range can be filled in part.
+    for start in content.iter().flat_map(|part| [block_of(part.start), block_of(part.end - 1)]) {
+        let block = start..start + BLOCK_BYTES;
+        if holes.last().is_some_and(|hole| block.contains(&hole.start)) || sent.overlaps(&block) {
+            continue;
+        }
+        let inside = block.start.max(vma.start)..block.end.min(vma.end);
+        holes.extend(content.gaps(&inside).next().map(|gap| Run { start: gap.start, pages: 1 }));
+    }
+}
+
+const BLOCK_BYTES: u64 = 2 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::travel::image::Backing;
+    use crate::travel::pages::PAGE;
+
+    #[test]
+    fn only_new_blocks_that_are_filled_in_part_have_a_hole() {
+        let at = |block: u64, page: u64| block * BLOCK_BYTES + page * PAGE;
+        let (backing, advice) = (Backing::Zero, Default::default());
+        let vma = Vma { start: at(1, 0), end: at(9, 0), protection: 3, backing, advice };
+        let content = [at(1, 0)..at(3, 1), at(3, 5)..at(3, 6), at(5, 7)..at(5, 8), at(7, 0)..at(7, 1)];
+        let mut holes = Vec::new();
+        find(
+            &mut holes,
+            &vma,
+            &content.into_iter().collect(),
+            &std::iter::once(at(7, 0)..at(7, 1)).collect(),
+        );
+        assert_eq!(holes, [at(3, 1), at(5, 0)].map(|start| Run { start, pages: 1 }));
+    }
+}

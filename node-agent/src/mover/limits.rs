@@ -1,0 +1,137 @@
+//! Limits of a node's kernel and version that an offer has no field for. Each node publishes its own, and home compares.
+
+use migration::procfs;
+use transport::Facts;
+use wardens::control::{Needs, Requirements};
+
+use super::Refusal;
+
+/// What a node cannot hold.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Limits {
+    /// Bodies cannot have this ID or a higher one.
+    pub pid_max: Option<u32>,
+    /// Its kernel takes rseq areas of the original 32 bytes alone, as before Linux 6.3.
+    pub has_fixed_rseq: bool,
+    /// It takes the image of a family only as one message.
+    pub has_small_images: bool,
+}
+
+impl Limits {
+    /// Returns those of this node.
+    #[must_use]
+    pub fn own() -> Limits {
+        let read = |name| procfs::text(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
+        Limits::of_kernel(&read("osrelease"), &read("pid_max"))
+    }
+
+    /// Returns those of a node with this kernel release and `kernel.pid_max`.
+    #[must_use]
+    pub fn of_kernel(release: &str, pid_max: &str) -> Limits {
+        let mut numbers =
+            release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
+        let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+        let pid_max =
+            pid_max.trim().parse().ok().filter(|max| version < PID_MAX_PER_NAMESPACE && *max < PID_MAX_LIMIT);
+        Limits { pid_max, has_fixed_rseq: version < EXTENSIBLE_RSEQ, has_small_images: false }
+    }
+
+    /// Returns those that another node has published.
+    #[must_use]
+    pub fn published(facts: &Facts) -> Limits {
+        Limits {
+            pid_max: facts.get(PID_MAX).flatten(),
+            has_fixed_rseq: facts.get(FIXED_RSEQ) == Some(true),
+            has_small_images: facts.get(LARGE_IMAGES) != Some(true),
+        }
+    }
+
+    /// Adds them to a node's facts.
+    #[must_use]
+    pub fn publish(self, facts: Facts) -> Facts {
+        facts
+            .with(PID_MAX, &self.pid_max)
+            .with(FIXED_RSEQ, &self.has_fixed_rseq)
+            .with(LARGE_IMAGES, &!self.has_small_images)
+    }
+
+    /// Returns whether [`Limits::check`] looks at the requirements.
+    #[must_use]
+    pub fn restrict_kernel(self) -> bool {
+        self.pid_max.is_some() || self.has_fixed_rseq
+    }
+
+    /// Returns why the node cannot hold a family.
+    #[must_use]
+    pub fn check(self, needs: &Needs, Requirements { highest_id, rseq_bytes }: Requirements) -> Vec<Refusal> {
+        let mut refusals = Vec::new();
+        if let Some(pid_max) = self.pid_max.filter(|pid_max| highest_id >= *pid_max) {
+            refusals.push(Refusal::PidMax { id: highest_id, pid_max });
+        }
+        if self.has_fixed_rseq && rseq_bytes > ORIGINAL_RSEQ_BYTES {
+            refusals.push(Refusal::Rseq { bytes: rseq_bytes });
+        }
+        let image_bytes = u64::from(needs.threads) * (u64::from(needs.cpu.xsave_bytes) + THREAD_BYTES);
+        if self.has_small_images && image_bytes > transport::wire::MESSAGE_BYTES_MAX as u64 {
+            refusals.push(Refusal::ImageSize { threads: needs.threads });
+        }
+        refusals
+    }
+}
+
+/// Returns whether a C library on this kernel may register a larger rseq area than the original one.
+#[must_use]
+pub fn has_large_rseq() -> bool {
+    let auxv = std::fs::read("/proc/self/auxv").unwrap_or_default();
+    let words: Vec<u64> = auxv.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
+    words
+        .as_chunks()
+        .0
+        .iter()
+        .any(|[key, value]| *key == AT_RSEQ_FEATURE_SIZE && *value > ORIGINAL_RSEQ_BYTES.into())
+}
+
+const PID_MAX: &str = "pid-max";
+const FIXED_RSEQ: &str = "fixed-rseq";
+const LARGE_IMAGES: &str = "large-images";
+
+/// The highest `kernel.pid_max`. From Linux 6.14 on each new PID namespace has it, whatever the machine's is.
+const PID_MAX_LIMIT: u32 = 1 << 22;
+const PID_MAX_PER_NAMESPACE: (u32, u32) = (6, 14);
+
+const EXTENSIBLE_RSEQ: (u32, u32) = (6, 3);
+const ORIGINAL_RSEQ_BYTES: u32 = 32;
+const AT_RSEQ_FEATURE_SIZE: u64 = 27;
+
+/// What each thread adds to an image beside its XSAVE area: registers, and its stack with a guard page.
+const THREAD_BYTES: u64 = 400;
+
+#[cfg(test)]
+mod tests {
+    use migration::cpu::CpuNeeds;
+
+    use super::*;
+
+    fn check(limits: Limits, threads: u32, highest_id: u32, rseq_bytes: u32) -> Vec<Refusal> {
+        let cpu = CpuNeeds { xsave_bytes: 2440, ..CpuNeeds::default() };
+        let needs = Needs { memory_bytes: 0, processes: 1, threads, uid: 1000, nice: 0, cpu };
+        limits.check(&needs, Requirements { highest_id, rseq_bytes })
+    }
+
+    #[test]
+    fn each_limit_of_a_kernel_or_a_version_refuses_just_beyond_it() {
+        let node = |release, pid_max| {
+            Limits::published(&Limits::of_kernel(release, pid_max).publish(Facts::default()))
+        };
+        let old = node("6.1.0-18-amd64", "32768\n");
+        assert_eq!(check(old, 4096, 32_767, 32), []);
+        assert_eq!(
+            check(old, 1, 32_768, 33),
+            [Refusal::PidMax { id: 32_768, pid_max: 32_768 }, Refusal::Rseq { bytes: 33 }]
+        );
+        assert!(!node("6.12.9", "4194304").restrict_kernel() && !node("6.14.0", "32768").restrict_kernel());
+        let former_release = Limits::published(&Facts::default());
+        assert_eq!(check(former_release, 351, 100_002, 33), []);
+        assert_eq!(check(former_release, 381, 7, 32), [Refusal::ImageSize { threads: 381 }]);
+    }
+}

@@ -1,0 +1,30 @@
+//! Keeps home waiting for a step for as long as that transfers memory, which home cannot see between two guests.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::Event;
+use crate::bulk::Progress;
+
+/// Waits for a transfer, and raises [`Event::Progress`] for each interval in which it has advanced.
+pub(super) async fn reporting<T>(
+    transfer: impl Future<Output = T>,
+    progress: Arc<Progress>,
+    events: &mpsc::UnboundedSender<Event>,
+) -> T {
+    let mut transfer = pin!(transfer);
+    loop {
+        let before = progress.get();
+        match timeout(INTERVAL, &mut transfer).await {
+            Ok(result) => return result,
+            Err(_) if progress.get() != before => drop(events.send(Event::Progress)),
+            Err(_) => {}
+        }
+    }
+}
+
+const INTERVAL: Duration = Duration::from_secs(1);

@@ -1,0 +1,47 @@
+//! How much memory a process would take to another node.
+
+use std::io;
+
+use migration::procfs;
+
+/// The memory of one process. Pages in swap count, since they are sent like all others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Footprint {
+    /// All of it.
+    pub(super) total_bytes: u64,
+    /// The part that is neither a file's nor shared.
+    pub(super) private_bytes: u64,
+    /// What the process has touched of the memory that it shares.
+    pub(super) shared_bytes: u64,
+}
+
+impl Footprint {
+    pub(super) fn of(pid: u32) -> io::Result<Footprint> {
+        Ok(Footprint::parse(&procfs::text(format!("/proc/{pid}/status"))?))
+    }
+
+    fn parse(status: &str) -> Footprint {
+        let kib = |key| procfs::parse_status(status, key)?.split_whitespace().next()?.parse::<u64>().ok();
+        let bytes = |key| kib(key).unwrap_or(0) << 10;
+        Footprint {
+            total_bytes: bytes("VmRSS") + bytes("VmSwap"),
+            private_bytes: bytes("RssAnon") + bytes("VmSwap"),
+            shared_bytes: bytes("RssShmem"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn swapped_memory_counts() {
+        let status =
+            "VmRSS:\t    1300 kB\nRssAnon:\t     100 kB\nRssShmem:\t       8 kB\nVmSwap:\t   65536 kB\n";
+        let expected =
+            Footprint { total_bytes: 66_836 << 10, private_bytes: 65_636 << 10, shared_bytes: 8 << 10 };
+        assert_eq!(Footprint::parse(status), expected);
+        assert!(Footprint::of(std::process::id()).unwrap().private_bytes > 0);
+    }
+}

@@ -1,0 +1,51 @@
+//! What `/proc` does not show of a process, and must be known before a migration begins.
+//!
+//! A probe stops the process for about a millisecond, so it is made only if there is a reason to ask.
+
+use migration::leave::{capture, timers};
+use migration::procfs;
+use migration::sys::ptrace;
+
+use super::HomeWarden;
+use crate::control::Requirements;
+
+impl HomeWarden {
+    /// Returns why the family cannot leave home, if one of its processes runs a CPU-time interval timer.
+    pub(super) fn timer_obstacle(&self) -> Option<String> {
+        if self.deputy.is_some() {
+            return None;
+        }
+        let pid = self.pids().into_iter().find(|pid| timers::may_run_in(*pid) && self.runs_timer(*pid))?;
+        Some(self.of_sharer(pid, &capture::CaptureError::Timer.to_string()))
+    }
+
+    /// A process that cannot be probed is left to the migration, which reports the reason.
+    fn runs_timer(&self, pid: u32) -> bool {
+        let Ok((mut frozen, area)) = self.stop_at_home(pid, None) else { return false };
+        let runs = timers::probe(&mut frozen, &area, &self.waiter);
+        // It may have ended.
+        let _ = area.erase();
+        frozen.thaw();
+        runs.unwrap_or(false)
+    }
+
+    /// Returns what the family requires of a guest's kernel.
+    pub(super) fn requirements(&self, with_rseq: bool) -> Requirements {
+        let pids = self.pids();
+        let ids = pids.iter().flat_map(|pid| procfs::threads(*pid).unwrap_or_default());
+        let rseq_bytes = match self.deputy {
+            Some(_) => self.rseq_bytes,
+            None if with_rseq => self.rseq_of(self.pid).unwrap_or(0),
+            None => 0,
+        };
+        Requirements { highest_id: ids.max().unwrap_or(self.pid), rseq_bytes }
+    }
+
+    fn rseq_of(&self, pid: u32) -> Option<u32> {
+        let (frozen, _) = self.stop_at_home(pid, None).ok()?;
+        let areas = frozen.threads.iter().filter_map(|thread| ptrace::rseq_area(thread.task.tid()).ok());
+        let bytes = areas.map(|area| area.size).max();
+        frozen.thaw();
+        bytes
+    }
+}

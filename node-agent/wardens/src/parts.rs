@@ -1,0 +1,106 @@
+//! Control messages that exceed a frame, such as the image of a family with thousands of threads.
+//!
+//! Such a message is encoded once and sent as consecutive [`Part`]s, to wardens that have the capability.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use transport::wire::{self, LONG_BYTES_MAX, MESSAGE_BYTES_MAX, WireError};
+
+/// A piece of an encoded message.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Part {
+    #[serde(with = "transport::wire::bytes")]
+    pub(super) bytes: Vec<u8>,
+    pub(super) is_last: bool,
+}
+
+/// Returns the frames that carry a message: the message itself if it is small or the peer does not take parts.
+///
+/// # Errors
+/// If the message is too large for this peer.
+pub(super) fn split<T: Serialize + DeserializeOwned>(
+    message: T,
+    peer_takes_parts: bool,
+    wrap: fn(Part) -> T,
+) -> Result<Vec<T>, WireError> {
+    if !peer_takes_parts {
+        return wire::check(&message).map(|()| vec![message]);
+    }
+    let mut bytes = Vec::new();
+    wire::encode_long(&message, &mut bytes)?;
+    if bytes.len() <= PART_BYTES {
+        return Ok(vec![message]);
+    }
+    let count = bytes.len().div_ceil(PART_BYTES);
+    let parts = bytes.chunks(PART_BYTES).zip(1..);
+    Ok(parts.map(|(bytes, number)| wrap(Part { bytes: bytes.to_vec(), is_last: number == count })).collect())
+}
+
+/// The parts of one message that have been received so far.
+#[derive(Debug, Default)]
+pub(super) struct Assembly(Vec<u8>);
+
+impl Assembly {
+    /// Returns the message after its last part. One that cannot be decoded is dropped, so the step that waits for it times out.
+    pub(super) fn add<T: DeserializeOwned>(&mut self, part: &Part) -> Option<T> {
+        // One byte above the limit is enough for the decoder to refuse the message.
+        let room = LONG_BYTES_MAX + 1 - self.0.len();
+        self.0.extend_from_slice(&part.bytes[..part.bytes.len().min(room)]);
+        let bytes = part.is_last.then(|| std::mem::take(&mut self.0))?;
+        let message = wire::decode_long_message(&bytes);
+        message.inspect_err(|error| tracing::error!(%error, "cannot decode a message in parts")).ok()
+    }
+}
+
+/// A message of this size always fits a frame, although a decoder counts up to eight bytes for each encoded one.
+const PART_BYTES: usize = MESSAGE_BYTES_MAX / 8;
+
+#[cfg(test)]
+mod tests {
+    use migration::travel::handoff::Digest;
+    use migration::travel::image::{FamilyImage, ProcessImage, ThreadImage};
+    use transport::Epoch;
+
+    use super::*;
+    use crate::handoff::ToGuest;
+
+    fn family(threads: usize) -> FamilyImage {
+        // The XSAVE area of a processor with AMX.
+        let thread = ThreadImage { xstate: vec![7; 11_008], ..ThreadImage::default() };
+        FamilyImage { processes: vec![ProcessImage { threads: vec![thread; threads], ..Default::default() }] }
+    }
+
+    fn frames(threads: usize, peer_takes_parts: bool) -> Result<Vec<ToGuest>, WireError> {
+        let accept =
+            ToGuest::Accept { epoch: Epoch(1), digest: Digest(2), family: family(threads), transfer: 3 };
+        split(accept, peer_takes_parts, ToGuest::Part)
+    }
+
+    #[test]
+    fn the_largest_family_is_sent_in_parts_that_fit_a_frame() {
+        let mut assembly = Assembly::default();
+        let received = frames(4096, true).unwrap().into_iter().filter_map(|frame| {
+            wire::check(&frame).unwrap();
+            let ToGuest::Part(part) = frame else { panic!("not a part") };
+            assembly.add(&part)
+        });
+        let received: Vec<ToGuest> = received.collect();
+        assert!(matches!(&received[..], [ToGuest::Accept { family: whole, .. }] if *whole == family(4096)));
+    }
+
+    #[test]
+    fn an_older_peer_gets_no_parts() {
+        assert!(matches!(frames(50, false).unwrap()[..], [ToGuest::Accept { .. }]));
+        assert!(matches!(frames(100, false), Err(WireError::TooLong)));
+    }
+
+    #[test]
+    fn endless_parts_take_bounded_memory() {
+        let mut assembly = Assembly::default();
+        let part = Part { bytes: vec![0; LONG_BYTES_MAX / 2], is_last: false };
+        assert!((0..4).all(|_| assembly.add::<ToGuest>(&part).is_none()));
+        assert_eq!(assembly.0.len(), LONG_BYTES_MAX + 1);
+        assert!(assembly.add::<ToGuest>(&Part { bytes: Vec::new(), is_last: true }).is_none());
+        assert!(assembly.0.is_empty());
+    }
+}
