@@ -36,6 +36,7 @@ pub struct Home {
 
 /// Where a shadow thread stands.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost every forwarded call an allocation")]
 pub enum Shadow {
     /// Stopped at homing's code, ready for work.
     Parked(Stopped),
