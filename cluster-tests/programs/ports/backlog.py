@@ -1,5 +1,12 @@
 """Servers and clients for tests/ports/backlog.rs: backlog.py ROLE PATH [NUMBER...]"""
-import concurrent.futures, itertools, os, resource, select, socket, sys, time
+import concurrent.futures
+import itertools
+import os
+import resource
+import select
+import socket
+import sys
+import time
 
 
 def listen(path, backlog=4096):

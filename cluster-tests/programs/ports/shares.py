@@ -1,5 +1,11 @@
 """The programs of tests/ports/shares.rs: python3 shares.py FUNCTION [PORT]..."""
-import fcntl, os, resource, socket, struct, sys
+import fcntl
+import os
+import resource
+import socket
+import struct
+import sys
+
 import port
 
 resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)

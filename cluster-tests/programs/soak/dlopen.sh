@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Two processes load and unload libraries, whose .data and .bss must be fresh each time.
 prepare() {
     cat >library.c <<'END'

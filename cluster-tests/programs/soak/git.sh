@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Commits, a repack with threads, a clone through pipes, and a check of every object.
 prepare() {
     printf '[user]\nname = a\nemail = a@example.com\n[init]\ndefaultBranch = main\n[maintenance]\nauto = false\n' >config

@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # A parallel build with a job server, and a run of its result.
 prepare() {
     for i in $(seq 8); do
@@ -10,6 +11,7 @@ prepare() {
         for i in $(seq 8); do printf 'printf("%%u\\n", f%s(1));\n' "$i"; done
         echo '}'
     } >main.c
+    # shellcheck disable=SC2016 # The variables are those of make.
     printf 'sums: main.o $(patsubst %%.c,%%.o,$(wildcard f*.c))\n\tgcc -o $@ $(sort $^)\n%%.o: %%.c\n\tgcc -O2 -pipe -c $<\n' >Makefile
 }
 

@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Python's pools of processes and of threads, with semaphores and a counter in shared memory.
 prepare() {
     cat >pools.py <<'END'

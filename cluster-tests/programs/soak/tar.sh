@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Pipelines in which every byte passes through several processes.
 prepare() {
     mkdir tree
