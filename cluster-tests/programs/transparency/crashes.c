@@ -58,6 +58,25 @@ CASE(core_of_an_abort)
     dump_core(abort);
 }
 
+static void *faulting_thread(void *unused)
+{
+    fault();
+    return unused;
+}
+
+static void fault_in_a_thread(void)
+{
+    pthread_t thread;
+
+    NEED(pthread_create(&thread, NULL, faulting_thread, NULL) == 0);
+    pause();
+}
+
+CASE(core_of_a_thread)
+{
+    dump_core(fault_in_a_thread);
+}
+
 CASE(peak_memory_of_children)
 {
     struct rusage usage;

@@ -110,6 +110,7 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("ignored_trap", Moves),
     // crashes.c
     ("core_of_a_fault", ComesHome("a core dump after signal 11")),
+    ("core_of_a_thread", ComesHome("a core dump after signal 11")),
     ("core_of_an_abort", ComesHome("a core dump after signal 6")),
     ("peak_memory_of_children", Moves),
     // waits.c

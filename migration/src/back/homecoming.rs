@@ -5,6 +5,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
 
 use crate::arrive::body::settle;
 use crate::arrive::mappings::{drop_pages, guard, unguard};
@@ -127,7 +128,16 @@ pub fn let_go(
         settled.push(task);
     }
     leave_no_trace(&image, &mut settled, foothold, waiter)?;
+    // A fatal signal ends the other threads only once its own has taken it. Until then they must not run, or one could exit with 0.
+    let crashing = signals::crashing_thread(&image);
+    settled.sort_by_key(|task| Some(task.tid()) != crashing);
+    let killed_by = Instant::now() + CRASH_WAIT_MAX;
     for task in settled {
+        if crashing.is_some_and(|tid| tid != task.tid()) {
+            while task.registers().is_ok() && Instant::now() < killed_by {
+                std::thread::sleep(CRASH_POLL);
+            }
+        }
         match task.set_options(OPTIONS).and_then(|()| task.detach(0)) {
             // A thread that was let go before this one has ended the program meanwhile.
             Ok(()) | Err(TraceError::Died(_)) => {}
@@ -195,6 +205,10 @@ fn with(
     *task = work(lent)?;
     Ok(())
 }
+
+/// How long the other threads are kept stopped for one that is about to dump core.
+const CRASH_WAIT_MAX: Duration = Duration::from_secs(1);
+const CRASH_POLL: Duration = Duration::from_micros(200);
 
 #[cfg(test)]
 mod tests {

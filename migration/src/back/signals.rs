@@ -7,7 +7,7 @@ use crate::arrive::vessel::BuildError;
 use crate::arrive::work::Work;
 use crate::procfs;
 use crate::sys::ptrace::{self, Queue, SigInfo};
-use crate::sys::signal::{IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
+use crate::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
 use crate::travel::image::{ProcessImage, ThreadImage};
 
 /// Whether so many real-time signals can be queued for a process, with room to spare for what is sent until then.
@@ -64,6 +64,17 @@ pub(super) fn kept_actions(image: &ProcessImage) -> io::Result<u64> {
         }
     }
     Ok(kept)
+}
+
+/// Returns the thread whose first signal will kill the process with a core dump, if there is one.
+pub(super) fn crashing_thread(image: &ProcessImage) -> Option<u32> {
+    let is_default =
+        |number: i32| image.actions.iter().all(|(known, action)| *known != number || action.handler == 0);
+    let crashes = |thread: &&ThreadImage| {
+        let first = thread.pending.first().and_then(|raw| SigInfo::of(raw)).map(|info| info.signo());
+        first.is_some_and(|number| is_in(DUMPED_AT_HOME & !thread.mask, number) && is_default(number))
+    };
+    image.threads.iter().find(crashes).map(|thread| thread.tid)
 }
 
 /// The real-time numbers among these signals, as a set.
