@@ -35,8 +35,13 @@ impl Deputy {
             return Delivery::Kernel(0);
         }
         // A core of the deputy would have none of the program's memory: the body takes the signal, and comes home with it.
-        let dumps_core =
-            || !thread.is_dying && self.can_come_home(thread.pid) && leaves_core(thread.pid, signal);
+        let is_default = action.is_none_or(|action| action.handler == 0);
+        let dumps_core = || {
+            is_default
+                && !thread.is_dying
+                && self.can_come_home(thread.pid)
+                && leaves_core(thread.pid, signal)
+        };
         if !caught && !dumps_core() {
             // A child may have been born with the stand-in for a handler that its parent has just given up.
             return Delivery::Kernel(if is_in(IGNORED_BY_DEFAULT, signal) { 0 } else { signal });

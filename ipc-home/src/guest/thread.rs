@@ -17,6 +17,8 @@ pub(super) struct Thread {
     pub(super) seq: u64,
     pub(super) standing: Standing,
     pub(super) birth: Option<Birth>,
+    /// The address and length of a `munmap` that home has followed, and that the thread is about to make again.
+    pub(super) unmapped_at_home: Option<(u64, u64)>,
     pub(super) sight: Sight,
     /// Its processor time at former nodes.
     pub(super) spent_before: Spent,
@@ -63,6 +65,7 @@ impl Thread {
             seq,
             standing,
             birth: None,
+            unmapped_at_home: None,
             sight: Sight::default(),
             spent_before: Spent::default(),
             lends_memory_to: None,

@@ -22,9 +22,14 @@ impl Guest {
     /// A thread stands before `munmap`. It makes the call again once home has unmapped its parts.
     pub(super) fn unmap(&mut self, tid: u32, task: Stopped, registers: &Registers) -> Standing {
         let parts = self.parts_at_home(tid, registers.rdi, registers.rsi);
-        if parts.is_empty() {
+        // During a fork the parts stay listed, so the repeated call would go home again and again.
+        let call = (registers.rdi, registers.rsi);
+        let is_forking = self.is_forking(tid);
+        let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
+        if thread.unmapped_at_home.take() == Some(call) || parts.is_empty() {
             return running(task.resume(Resume::Cont, 0));
         }
+        thread.unmapped_at_home = is_forking.then_some(call);
         match self.reserve(task, parts).and_then(|(task, parts)| Ok((before_call(task, registers)?, parts))) {
             Ok((task, parts)) => self.replaced(tid, task, parts),
             Err(_) => Standing::Lost,
@@ -45,11 +50,16 @@ impl Guest {
     pub(super) fn replaced(&mut self, tid: u32, task: Stopped, parts: Vec<Range<u64>>) -> Standing {
         let Some(pid) = self.threads.get(&tid).map(|thread| thread.pid) else { return Standing::Lost };
         // A child that the kernel may have made already has these mappings, and has yet to inherit the lists.
-        let is_forking = self.threads.values().any(|thread| thread.pid == pid && thread.birth.is_some());
+        let is_forking = self.is_forking(tid);
         if let Some(process) = self.processes.get_mut(&pid).filter(|_| !is_forking) {
             parts.iter().for_each(|part| process.forget(part));
         }
         self.unmap_at_home(tid, task, parts)
+    }
+
+    fn is_forking(&self, tid: u32) -> bool {
+        let pid = self.threads.get(&tid).map(|thread| thread.pid);
+        self.threads.values().any(|thread| Some(thread.pid) == pid && thread.birth.is_some())
     }
 
     /// Asks home to unmap the last of these parts.
