@@ -67,10 +67,27 @@ impl Drop for Untrusted {
     fn drop(&mut self) {
         match self.descriptor.take().filter(|_| !self.closes_in_place) {
             Some(socket) if socket_type(&socket).is_ok() => close_socket(socket),
-            // Every close of a file may block, not only the last, so it shares its thread with no other.
-            Some(file) => drop(in_background(move || drop(file))),
+            Some(file) => close_file(file),
             None => {}
         }
+    }
+}
+
+/// Every close of a file may block, not only the last, so each gets a thread. Beyond [`FILE_THREADS_MAX`], or if no thread can be
+/// started, the file waits for the next one that is free.
+fn close_file(file: OwnedFd) {
+    /// The files that wait, and the number of threads.
+    static CLOSING: Mutex<(Vec<OwnedFd>, usize)> = Mutex::new((Vec::new(), 0));
+    let closing = || CLOSING.lock().unwrap_or_else(PoisonError::into_inner);
+    let next = move || {
+        let (files, threads) = &mut *closing();
+        *threads -= usize::from(files.is_empty());
+        files.pop()
+    };
+    let (files, threads) = &mut *closing();
+    files.push(file);
+    if *threads < FILE_THREADS_MAX && in_background(move || std::iter::from_fn(next).for_each(drop)).is_ok() {
+        *threads += 1;
     }
 }
 
@@ -122,6 +139,9 @@ fn in_background(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
 
 /// Unsharing the table closes copies of other descriptors, which may block.
 const COPYING_MAX: Duration = Duration::from_secs(1);
+
+/// These are root's threads, so no limit of the user who blocks them applies.
+const FILE_THREADS_MAX: usize = 1024;
 
 const STACK_BYTES: usize = 128 << 10;
 

@@ -67,5 +67,8 @@ pub fn run(side: Side, settings: Settings) -> Result<(), String> {
         });
         run.await.unwrap_or_else(|error| Err(error.to_string()))
     };
-    tokio::task::LocalSet::new().block_on(&runtime, warden)
+    let ended = tokio::task::LocalSet::new().block_on(&runtime, warden);
+    // An inspection may hang on a file server that does not answer.
+    runtime.shutdown_background();
+    ended
 }

@@ -145,6 +145,11 @@ impl HomeWarden {
             answer => {
                 let word = answer.name();
                 fail::pass("home", word);
+                if matches!(answer, ToHome::Taken { .. }) {
+                    // An image can have 64 MiB, and only the last one can still be wanted.
+                    self.unclaimed
+                        .retain(|(guest, kept)| *guest != number || !matches!(kept, ToHome::Taken { .. }));
+                }
                 if self.unclaimed.iter().filter(|(guest, _)| *guest == number).count() >= UNCLAIMED_MAX {
                     tracing::warn!(number, word, "a guest warden says more than it is asked");
                 } else if self.hears(number) && self.is_awaited(&answer) {

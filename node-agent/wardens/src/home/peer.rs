@@ -63,7 +63,10 @@ impl HomeWarden {
         read(receiver, Arc::clone(&control), move |frame| {
             let message = match frame {
                 Some((ToHome::Part(part), _, load)) => {
-                    let Some(message) = assembly.add(&part) else { return };
+                    let Some(message @ (ToHome::Taken { .. } | ToHome::Supplements(_))) = assembly.add(&part)
+                    else {
+                        return;
+                    };
                     Some((message, load))
                 }
                 frame => frame.map(|(message, _, load)| (message, load)),

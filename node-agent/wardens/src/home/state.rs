@@ -69,8 +69,12 @@ impl HomeWarden {
         let mut reasons = self.ties(pid).await.map_err(unreadable)?;
         reasons.extend(self.stays());
         for other in sharers.pids.iter().copied().filter(|other| *other != pid) {
-            // One that has ended shares nothing any more.
-            let Ok(ties) = self.ties(other).await else { continue };
+            let ties = match self.ties(other).await {
+                Ok(ties) => ties,
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(unreadable(error)),
+                // One that has ended shares nothing any more.
+                Err(_) => continue,
+            };
             if !ties.is_empty() && self.has_dropped_out(other) {
                 continue;
             }
