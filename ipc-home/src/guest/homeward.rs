@@ -39,7 +39,7 @@ pub struct Terms {
     pub maps_read_only: bool,
     /// A guest lets a thread wait before a fork when home answers it with `ComeHome`.
     pub waits_at_forks: bool,
-    /// It takes the commands of [`syscalls::earlier::ioctl_class`].
+    /// Home accepts the commands of [`syscalls::earlier::ioctl_class`].
     pub more_ioctls: bool,
 }
 

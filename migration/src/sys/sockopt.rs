@@ -27,5 +27,5 @@ pub fn refuse_descriptors(socket: BorrowedFd<'_>) {
     };
 }
 
-/// Of asm-generic/socket.h.
+/// From asm-generic/socket.h.
 const SO_PASSRIGHTS: libc::c_int = 83;

@@ -6,14 +6,14 @@ use wardens::control::{Needs, Requirements};
 
 use super::Refusal;
 
-/// What a node cannot hold.
+/// The limits of a node's kernel and version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
     /// Bodies cannot have this ID or a higher one.
     pub pid_max: Option<u32>,
     /// Its kernel takes rseq areas of the original 32 bytes alone, as before Linux 6.3.
     pub has_fixed_rseq: bool,
-    /// It takes the image of a family only as one message.
+    /// The node takes the image of a family only as one message.
     pub has_small_images: bool,
 }
 

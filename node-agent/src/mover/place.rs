@@ -154,19 +154,19 @@ pub enum Refusal {
     PidMax {
         /// The highest of the family.
         id: u32,
-        /// Of the node.
+        /// The node's `kernel.pid_max`.
         pid_max: u32,
     },
     /// Its kernel is older than the program's C library expects.
     #[error("its kernel takes rseq areas of 32 bytes only, and the program's has {bytes}")]
     Rseq {
-        /// Of the program.
+        /// The size of the program's rseq area.
         bytes: u32,
     },
-    /// It has a version that takes an image only as one message.
+    /// The node's version takes an image only as one message.
     #[error("its version of homing cannot take {threads} threads")]
     ImageSize {
-        /// Of the family.
+        /// The number of threads in the family.
         threads: u32,
     },
 }

@@ -31,7 +31,7 @@ pub(super) struct Guest {
     pub(super) terms: Terms,
     /// For the image that it is about to send.
     pub(super) supplements: Vec<transport::Facts>,
-    /// It takes messages in parts.
+    /// The guest warden accepts messages in parts.
     pub(super) takes_parts: bool,
     /// How many reports of progress it has sent.
     pub(super) progress_reports: u64,
