@@ -138,4 +138,4 @@ fn signal_agent(node: &LabNode, signal: Signal) {
     kill_process(Pid::from_raw(node.agent_pid().unwrap().cast_signed()).unwrap(), signal).unwrap();
 }
 
-pub(crate) const STRANGER: u32 = 1001;
+pub(crate) const STRANGER: u32 = 1004;
