@@ -15,7 +15,8 @@ mod shares;
 mod users;
 mod ways;
 
-use std::process::ExitCode;
+use std::ffi::OsString;
+use std::process::{Command, ExitCode};
 
 use cluster_tests::harness::Tests;
 use cluster_tests::support::is_full;
@@ -60,7 +61,11 @@ fn main() -> ExitCode {
         .on_namespaces("rp1_calls_between_languages_with_few_descriptors", clients::calls)
         .on_namespaces("redis_cli_gets_all_or_an_error", || clients::all_or_an_error(&clients::REDIS))
         .on_namespaces("curl_gets_all_or_an_error", || clients::all_or_an_error(&clients::CURL));
-    let tests = match std::env::var_os("HOMING_ANOTHER_VERSION") {
+    // Release 8a4a5a0 has no ports.
+    let has_ports = |program: &OsString| {
+        Command::new(program).args(["port", "--help"]).output().unwrap().status.success()
+    };
+    let tests = match std::env::var_os("HOMING_ANOTHER_VERSION").filter(has_ports) {
         Some(program) => tests.on_namespaces("ports_with_another_version", move || {
             names::with_another_version(program.as_ref())
         }),

@@ -121,8 +121,9 @@ fn classify_agrees_with_the_filter() {
                     assert_eq!(action, RET_TRACE | row.nr)
                 }
                 Class::Local => {
-                    // The warden answers local options of prctl itself, or lets them go on.
-                    let own = row.class == Class::Special(Special::Prctl);
+                    // The warden answers local options of prctl and mbind itself, or lets them go on.
+                    let own = row.class == Class::Special(Special::Prctl)
+                        || row.class == Class::Special(Special::Policy) && action == RET_USER_NOTIF;
                     assert!(own || action == RET_ALLOW, "{}", row.name);
                 }
                 Class::Home | Class::ComesHome(_) | Class::Refuse(_) => {
