@@ -128,6 +128,8 @@ pub fn let_go(
         settled.push(task);
     }
     leave_no_trace(&image, &mut settled, foothold, waiter)?;
+    // For all threads first: one that another has killed cannot be detached, and must not take a SIGKILL from this process's exit.
+    settled.iter().try_for_each(|task| task.set_options(OPTIONS))?;
     // A fatal signal ends the other threads only once its own has taken it. Until then they must not run, or one could exit with 0.
     let crashing = signals::crashing_thread(&image);
     settled.sort_by_key(|task| Some(task.tid()) != crashing);
@@ -138,7 +140,7 @@ pub fn let_go(
                 std::thread::sleep(CRASH_POLL);
             }
         }
-        match task.set_options(OPTIONS).and_then(|()| task.detach(0)) {
+        match task.detach(0) {
             // A thread that was let go before this one has ended the program meanwhile.
             Ok(()) | Err(TraceError::Died(_)) => {}
             Err(error) => return Err(error.into()),
