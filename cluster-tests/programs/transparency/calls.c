@@ -273,28 +273,40 @@ static void use_as_argument(char *page)
     SHOW(read(ends[0], buffer, 5));
 }
 
-/* Pages of a file, fetched or not, and anonymous memory where a file has been. */
-CASE(protected_arguments)
+enum page_kind { UNTOUCHED_FILE, WRITTEN_FILE, ANONYMOUS_OVER_FILE };
+
+static void use_with_each_protection(enum page_kind kind)
 {
     static const int protections[] = {PROT_NONE, PROT_READ, PROT_WRITE};
     int file = open("/usr/bin/bash", O_RDONLY);
 
-    station();
-    for (int kind = 0; kind < 3; kind++) {
-        for (int i = 0; i < 3; i++) {
-            char *page = mmap(NULL, PAGE, READ_WRITE, MAP_PRIVATE, file, 0);
-            if (kind == 2)
-                NEED(mmap(page, PAGE, READ_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0) == page);
-            if (kind > 0)
-                strcpy(page, "/tmp");
-            NEED(mprotect(page, PAGE, protections[i]) == 0);
-            use_as_argument(page);
-            if (protections[i] == PROT_NONE)
-                SHOW(outcome(syscall(SYS_rt_sigsuspend, page, 8)));
-            NEED(munmap(page, PAGE) == 0);
-            SHOW(outcome(access(page, F_OK)));
-        }
+    for (int i = 0; i < 3; i++) {
+        char *page = mmap(NULL, PAGE, READ_WRITE, MAP_PRIVATE, file, 0);
+        if (kind == ANONYMOUS_OVER_FILE)
+            NEED(mmap(page, PAGE, READ_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0) == page);
+        if (kind != UNTOUCHED_FILE)
+            strcpy(page, "/tmp");
+        NEED(mprotect(page, PAGE, protections[i]) == 0);
+        use_as_argument(page);
+        if (protections[i] == PROT_NONE)
+            SHOW(outcome(syscall(SYS_rt_sigsuspend, page, 8)));
+        NEED(munmap(page, PAGE) == 0);
+        SHOW(outcome(access(page, F_OK)));
     }
+}
+
+CASE(protected_arguments)
+{
+    station();
+    use_with_each_protection(UNTOUCHED_FILE);
+    use_with_each_protection(WRITTEN_FILE);
+}
+
+/* A case of its own: before Linux 6.11 a read into read-only anonymous memory consumes the data, as the manual says. */
+CASE(protected_anonymous_arguments)
+{
+    station();
+    use_with_each_protection(ANONYMOUS_OVER_FILE);
 }
 
 struct pending_read {
