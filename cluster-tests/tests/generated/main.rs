@@ -57,7 +57,7 @@ fn compare(ground: Ground) {
             break;
         }
     }
-    assert_eq!(deviations, 0, "calls that did not do as natively");
+    assert_eq!(deviations, 0, "calls that did not do as natively, on {}", machine());
     // At home they are compared with themselves.
     assert!(returns <= 1 + count / 5, "{returns} of {count} programs came home");
 }
@@ -68,6 +68,14 @@ fn tell(travel: Travel, deviation: &Deviation) {
         "  again     {FIRST_SWITCH}={} {COUNT_SWITCH}=1 cargo nextest run --workspace --test generated --no-capture",
         deviation.seed
     );
+}
+
+/// The kernel and the CPU, on which deviations can depend.
+fn machine() -> String {
+    let read = |path| std::fs::read_to_string(path).unwrap();
+    let cpus = read("/proc/cpuinfo");
+    let model = cpus.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or_default();
+    format!("Linux {}, CPU{}", read("/proc/sys/kernel/osrelease").trim(), model.trim())
 }
 
 fn number(switch: &str) -> Option<usize> {
