@@ -11,7 +11,9 @@
 #include <unistd.h>
 
 /* So long a call waits for nothing before a signal ends it. */
-enum { PATIENCE_US = 3000 };
+/* A timer repeats more slowly than it starts. If forwarding a signal and a call took longer than its period, as on a slow
+ * machine, the call that stops it would never get through. */
+enum { PATIENCE_US = 3000, TICK_AGAIN_US = 30000 };
 
 static __thread unsigned char before[ARENA_BYTES];
 
@@ -103,7 +105,7 @@ static size_t show(char *to, size_t room, char letter, long value)
 
 static void patience(int on)
 {
-    struct itimerval timer = {.it_value.tv_usec = on * PATIENCE_US, .it_interval.tv_usec = on * PATIENCE_US};
+    struct itimerval timer = {.it_value.tv_usec = on * PATIENCE_US, .it_interval.tv_usec = on * TICK_AGAIN_US};
 
     setitimer(ITIMER_REAL, &timer, NULL);
 }

@@ -19,7 +19,7 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { TICK_US = 3000, SEEN_MAX = 32 };
+enum { TICK_US = 3000, TICK_AGAIN_US = 30000, SEEN_MAX = 32 };
 
 static struct { int signal, code, value, on_stack; uint64_t mask; } seen[SEEN_MAX];
 static volatile int seen_count;
@@ -116,7 +116,7 @@ static void interrupt(int signal, siginfo_t *info, void *context)
 
 static void tick(int on)
 {
-    struct itimerval timer = {.it_value.tv_usec = on * TICK_US, .it_interval.tv_usec = on * TICK_US};
+    struct itimerval timer = {.it_value.tv_usec = on * TICK_US, .it_interval.tv_usec = on * TICK_AGAIN_US};
 
     setitimer(ITIMER_REAL, &timer, NULL);
 }
