@@ -157,6 +157,15 @@ pub fn status_value(task: &str, key: &str) -> io::Result<String> {
     parse_status(&text, key).map(str::to_owned).ok_or_else(bad)
 }
 
+/// The real user of a process.
+///
+/// # Errors
+/// When the process is gone.
+pub fn user_of(pid: u32) -> io::Result<u32> {
+    let uids = status_value(&pid.to_string(), "Uid")?;
+    uids.split_whitespace().next().and_then(|uid| uid.parse().ok()).ok_or_else(bad)
+}
+
 /// The largest resident set size of a process so far in KiB; 0 once its memory is gone.
 #[must_use]
 pub fn peak_kib(pid: u32) -> u64 {

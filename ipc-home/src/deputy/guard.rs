@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use migration::procfs;
+use migration::procfs::user_of;
 use migration::sys::openings::{self, Opening};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -151,13 +151,6 @@ impl State {
     fn queue(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// The real user of a process.
-pub(super) fn user_of(pid: u32) -> io::Result<u32> {
-    let uids = procfs::status_value(&pid.to_string(), "Uid")?;
-    let real = uids.split_whitespace().next().and_then(|uid| uid.parse().ok());
-    real.ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 #[cfg(test)]

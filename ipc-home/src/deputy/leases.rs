@@ -15,13 +15,12 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::sync::Arc;
 
 use migration::pinned::Pinned;
-use migration::procfs::{self, MapLine};
+use migration::procfs::{self, MapLine, user_of};
 use migration::sys::{Errno, lease, signal};
 use migration::travel::layout::is_published_only;
 use migration::travel::shared;
 
 use super::descriptors::is_open_for_writing;
-use super::guard::user_of;
 use super::name_caches::NameCache;
 use leased::Leased;
 use polled::Polled;

@@ -10,12 +10,12 @@ use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use migration::procfs;
+use migration::procfs::{self, user_of};
 use migration::sys::openings::Opening;
 use migration::sys::{Errno, lease};
 
 use super::{FileId, identity, notify_warden};
-use crate::deputy::guard::{Guard, Rule, user_of};
+use crate::deputy::guard::{Guard, Rule};
 
 /// The files with a lease. Dropping this releases the leases, and then the processes that wait.
 #[derive(Debug, Default)]

@@ -5,12 +5,13 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
 use migration::pinned::Pinned;
+use migration::procfs::user_of;
 use migration::sys::openings::Opening;
 use rustix::io::ioctl_fionbio;
 
 use super::SharedMemory;
 use crate::deputy::Leases;
-use crate::deputy::guard::{Guard, Rule, user_of};
+use crate::deputy::guard::{Guard, Rule};
 use crate::deputy::leases::may_lease;
 
 /// Why memory with a name cannot be at a guest.

@@ -51,7 +51,7 @@ impl HomeWarden {
     async fn needs(&mut self) -> Result<Needs, Vec<String>> {
         let unreadable = |error: std::io::Error| vec![self.reason(describe(error))];
         let pid = self.living();
-        let uid = owner(pid).map_err(unreadable)?;
+        let uid = procfs::user_of(pid).map_err(unreadable)?;
         let mut needs = Needs {
             memory_bytes: Footprint::of(pid).map_err(unreadable)?.total_bytes,
             processes: 1,
@@ -116,7 +116,7 @@ impl HomeWarden {
     pub(super) fn differences(&self, pid: u32) -> io::Result<Vec<String>> {
         let (mut reasons, wardens) = (Vec::new(), self.settings.control.parent().unwrap_or(Path::new("/")));
         if pid != self.pid {
-            if owner(pid)? != owner(self.pid)? {
+            if procfs::user_of(pid)? != procfs::user_of(self.pid)? {
                 reasons.push("it is another user's".to_owned());
             }
             if confined::bounds(wardens, pid)? != self.bounds_at_home()? {
@@ -263,12 +263,6 @@ pub(super) fn ties(pid: u32) -> std::io::Result<Vec<String>> {
         reasons.extend(readers::tie(pid)?);
     }
     Ok(reasons)
-}
-
-/// Its real user.
-fn owner(pid: u32) -> io::Result<u32> {
-    let uids = procfs::status_value(&pid.to_string(), "Uid")?;
-    Ok(uids.split_whitespace().next().and_then(|uid| uid.parse().ok()).unwrap_or(0))
 }
 
 /// A child of vfork(2) that has not started its program by then may never do so.
