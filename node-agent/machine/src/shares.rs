@@ -2,10 +2,11 @@
 //!
 //! A user may hold two thirds of what the other users leave, up to a fixed maximum. A user's first claim only has to be free.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use thiserror::Error;
+use tokio::sync::oneshot;
 
 /// The account of one resource. Clones refer to the same account.
 #[derive(Clone, Debug)]
@@ -36,13 +37,16 @@ struct Account {
     per_user: u64,
     /// Has no entries of zero.
     held: HashMap<u32, u64>,
+    /// The callers of [`Shares::wait`] whose user has no unit left, oldest first. Has no empty queues.
+    waiting: HashMap<u32, VecDeque<oneshot::Sender<Claim>>>,
 }
 
 impl Shares {
     /// Creates an account of `total` units, of which no user gets more than `per_user`.
     #[must_use]
     pub fn new(total: u64, per_user: u64) -> Shares {
-        Shares(Arc::new(Mutex::new(Account { free: total, per_user, held: HashMap::new() })))
+        let account = Account { free: total, per_user, held: HashMap::new(), waiting: HashMap::new() };
+        Shares(Arc::new(Mutex::new(account)))
     }
 
     /// Takes `amount` from the share of a user.
@@ -54,10 +58,35 @@ impl Shares {
         claim.grow(amount).map(|()| claim)
     }
 
+    /// Waits until one unit fits into the share of a user, and takes it. Each user's callers are served in order, and no later
+    /// claim overtakes them. Cancel-safe.
+    pub async fn wait(&self, uid: u32) -> Claim {
+        let granted = {
+            let mut account = self.account();
+            if account.take(uid, 1).is_ok() {
+                return self.unit(uid);
+            }
+            let (grant, granted) = oneshot::channel();
+            let queue = account.waiting.entry(uid).or_default();
+            // Callers that give up must not pile up while nothing is released.
+            if queue.len() == queue.capacity() {
+                queue.retain(|waiter| !waiter.is_closed());
+            }
+            queue.push_back(grant);
+            granted
+        };
+        granted.await.unwrap_or_else(|_| unreachable!("a waiter leaves its queue only with a claim"))
+    }
+
     /// Returns whether no user holds anything.
     #[must_use]
     pub fn is_unused(&self) -> bool {
         self.account().held.is_empty()
+    }
+
+    /// The claim to a unit that was taken from the account.
+    fn unit(&self, uid: u32) -> Claim {
+        Claim { shares: self.clone(), uid, amount: 1 }
     }
 
     fn account(&self) -> MutexGuard<'_, Account> {
@@ -74,16 +103,7 @@ impl Claim {
         if amount == 0 {
             return Ok(());
         }
-        let mut account = self.shares.account();
-        let held = account.held.get(&self.uid).copied().unwrap_or(0);
-        let left_by_others = account.free + held;
-        let reserved = if held == 0 { 0 } else { left_by_others / 3 };
-        let allowed = account.per_user.min(left_by_others - reserved);
-        if amount > allowed.saturating_sub(held) {
-            return Err(Exceeded { held, allowed });
-        }
-        account.held.insert(self.uid, held + amount);
-        account.free -= amount;
+        self.shares.account().take(self.uid, amount)?;
         self.amount += amount;
         Ok(())
     }
@@ -92,15 +112,67 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         let mut account = self.shares.account();
-        account.free += self.amount;
-        if let Some(held) = account.held.remove(&self.uid).filter(|held| *held > self.amount) {
-            account.held.insert(self.uid, held - self.amount);
+        account.release(self.uid, self.amount);
+        let served: Vec<_> = std::iter::from_fn(|| account.serve_waiter()).collect();
+        drop(account);
+        for (uid, waiter) in served {
+            // If the waiter has just given up, the claim is dropped here, which takes the lock.
+            let _ = waiter.send(self.shares.unit(uid));
+        }
+    }
+}
+
+impl Account {
+    fn held(&self, uid: u32) -> u64 {
+        self.held.get(&uid).copied().unwrap_or(0)
+    }
+
+    fn allowed(&self, uid: u32) -> u64 {
+        let held = self.held(uid);
+        let left_by_others = self.free + held;
+        let reserved = if held == 0 { 0 } else { left_by_others / 3 };
+        self.per_user.min(left_by_others - reserved)
+    }
+
+    fn take(&mut self, uid: u32, amount: u64) -> Result<(), Exceeded> {
+        let (held, allowed) = (self.held(uid), self.allowed(uid));
+        if amount > allowed.saturating_sub(held) {
+            return Err(Exceeded { held, allowed });
+        }
+        self.held.insert(uid, held + amount);
+        self.free -= amount;
+        Ok(())
+    }
+
+    fn release(&mut self, uid: u32, amount: u64) {
+        self.free += amount;
+        if let Some(held) = self.held.remove(&uid).filter(|held| *held > amount) {
+            self.held.insert(uid, held - amount);
+        }
+    }
+
+    /// Takes a unit for the oldest waiter of the user who holds the least, if one fits.
+    fn serve_waiter(&mut self) -> Option<(u32, oneshot::Sender<Claim>)> {
+        loop {
+            let users = self.waiting.keys().copied();
+            let uid =
+                users.filter(|uid| self.held(*uid) < self.allowed(*uid)).min_by_key(|uid| self.held(*uid))?;
+            let mut queue = self.waiting.remove(&uid)?;
+            let waiter = queue.pop_front()?;
+            if !queue.is_empty() {
+                self.waiting.insert(uid, queue);
+            }
+            if !waiter.is_closed() {
+                return self.take(uid, 1).ok().map(|()| (uid, waiter));
+            }
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
 
     fn take_all(shares: &Shares, uid: u32) -> Vec<Claim> {
@@ -125,6 +197,34 @@ mod tests {
         drop(claims);
         assert!(shares.is_unused());
         assert_eq!(take_all(&shares, 6).len(), 60);
+    }
+
+    #[test]
+    fn waiters_are_served_in_order_and_delay_no_other_user() {
+        let shares = Shares::new(100, 1);
+        let held = shares.claim(7, 1).unwrap();
+        let mut waiters = [(); 4].map(|()| Box::pin(shares.wait(7)));
+        assert!(waiters.iter_mut().all(|waiter| waiter.now_or_never().is_none()));
+        assert!(shares.wait(8).now_or_never().is_some());
+
+        // One gives up before its turn, and one after it.
+        let [early, late, mut next, mut last] = waiters;
+        drop((early, held));
+        assert!(shares.claim(7, 1).is_err());
+        drop(late);
+        assert!((&mut last).now_or_never().is_none());
+        drop((&mut next).now_or_never().unwrap());
+        drop(last.now_or_never().unwrap());
+        assert!(shares.is_unused());
+    }
+
+    #[test]
+    fn a_released_unit_goes_to_a_waiter_of_another_user() {
+        let shares = Shares::new(1, 1);
+        let (held, mut waiter) = (shares.claim(7, 1).unwrap(), Box::pin(shares.wait(8)));
+        assert!((&mut waiter).now_or_never().is_none());
+        drop(held);
+        assert!(waiter.now_or_never().is_some());
     }
 
     #[test]

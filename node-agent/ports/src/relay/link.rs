@@ -27,7 +27,6 @@ pub(super) struct Link {
     knows_ways: Cell<bool>,
     /// The streams that this relay has opened.
     streams: Shares,
-    stream_closed: Notify,
     /// Streams of rights whose message was not read yet, by their parent's number and their own.
     unclaimed: RefCell<HashMap<(u64, u64), Stream>>,
     arrived: Notify,
@@ -41,26 +40,15 @@ pub(super) struct Sending {
     link: Rc<Link>,
     number: u64,
     pub(super) frames: FrameSender,
-    _place: Option<Rc<Place>>,
+    /// Shared by both halves of a stream that this relay has opened.
+    _place: Option<Rc<Claim>>,
 }
 
 pub(super) struct Receiving {
     pub(super) link: Rc<Link>,
     number: u64,
     pub(super) frames: FrameReceiver,
-    _place: Option<Rc<Place>>,
-}
-
-/// Held by both halves of a stream that this relay has opened.
-struct Place {
-    link: Rc<Link>,
-    _claim: Claim,
-}
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        self.link.stream_closed.notify_waiters();
-    }
+    _place: Option<Rc<Claim>>,
 }
 
 impl Link {
@@ -72,7 +60,6 @@ impl Link {
             next_number,
             knows_ways: Cell::new(false),
             streams: Shares::new(STREAMS_MAX, STREAMS_MAX),
-            stream_closed: Notify::new(),
             unclaimed: RefCell::default(),
             arrived: Notify::new(),
             ended: RefCell::default(),
@@ -92,16 +79,11 @@ impl Link {
 
     /// Waits until a user's share of the link has room for a stream.
     pub(super) async fn claim(&self, uid: u32) -> Claim {
-        loop {
-            match self.streams.claim(uid, 1) {
-                Ok(claim) => return claim,
-                Err(_) => self.stream_closed.notified().await,
-            }
-        }
+        self.streams.wait(uid).await
     }
 
     pub(super) async fn open_claimed(self: &Rc<Link>, claim: Claim, opening: Opening) -> io::Result<Stream> {
-        let place = Rc::new(Place { link: Rc::clone(self), _claim: claim });
+        let place = Rc::new(claim);
         let full = |_| io::Error::other(format!("too many connections go to {}", self.node.name));
         let opened = timeout(STREAM_WAIT_MAX, self.connection.open(Channel::Ports)).await.map_err(full)?;
         let (mut sender, receiver) = opened.map_err(io::Error::other)?;
@@ -138,7 +120,7 @@ impl Link {
         number: u64,
         sender: FrameSender,
         receiver: FrameReceiver,
-        place: Option<Rc<Place>>,
+        place: Option<Rc<Claim>>,
     ) -> Stream {
         (
             Sending { link: Rc::clone(self), number, frames: sender, _place: place.clone() },

@@ -129,7 +129,7 @@ impl Mirror {
                         *stalled += since.elapsed();
                     }
                     if let Ok(queued) = taken {
-                        break queued?;
+                        break queued;
                     }
                 }
             }
@@ -156,7 +156,7 @@ impl Mirror {
         client: Party,
         queued: Place,
     ) -> io::Result<()> {
-        let place = self.relay.await_place(client.user.uid, Pool::Outgoing).await?;
+        let place = self.relay.await_place(client.user.uid, Pool::Outgoing).await;
         let (line, ticket) = self.open_with(place, client, kind, false).await?;
         drop(queued);
         Junction::start(

@@ -71,13 +71,13 @@ impl Relay {
         node: &str,
         client: &User,
     ) -> io::Result<Ticket> {
-        self.admit_to(self.await_place(client.uid, Pool::Incoming).await?, port, node, client)
+        self.admit_to(self.await_place(client.uid, Pool::Incoming).await, port, node, client)
     }
 
     /// Waits for a place, and reports it if none is free.
-    pub(super) async fn await_place(&self, uid: u32, pool: Pool) -> io::Result<Place> {
+    pub(super) async fn await_place(&self, uid: u32, pool: Pool) -> Place {
         match self.tickets.places.try_take(uid, pool) {
-            Ok(place) => return Ok(place),
+            Ok(place) => return place,
             Err(full) => self.note(format!("connections to ports wait: {full}")),
         }
         self.tickets.places.take(uid, pool).await
@@ -216,7 +216,7 @@ impl Tickets {
             port.messages_per_s.set(port.messages.take());
             Rc::strong_count(port) > 1 || port.messages_per_s.get() > 0
         });
-        self.places.tidy()
+        !self.places.is_unused()
     }
 }
 
