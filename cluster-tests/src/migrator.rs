@@ -2,18 +2,15 @@
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "for tests")]
 
 use std::collections::BTreeMap;
-use std::{env, fmt, fs};
+use std::{env, fmt};
 
-use tempfile::TempPath;
+use crate::lab::{Ground, Lab};
 
-use crate::lab::{self, Ground, Lab};
-
-/// A cluster of three nodes that run this build, or the `homing` that `HOMING_BINARY` names.
+/// A cluster of three nodes.
 #[derive(Debug)]
 pub struct Cluster {
     /// The nodes. Programs are started at `n1`.
     pub lab: Lab,
-    _binary: Option<TempPath>,
 }
 
 impl Cluster {
@@ -21,15 +18,8 @@ impl Cluster {
     #[must_use]
     pub fn start(ground: Ground) -> Cluster {
         let lab = Lab::new(ground, 3).unwrap();
-        let binary = env::var_os(BINARY_VARIABLE).map(|binary| {
-            // The nodes see no other directory of this machine.
-            let copy = lab::programs().unwrap().join(format!("{}-homing", std::process::id()));
-            fs::copy(binary, &copy).unwrap();
-            lab.nodes().iter().for_each(|node| node.play_version(copy.clone()));
-            TempPath::try_from_path(copy).unwrap()
-        });
         lab.start_cluster().unwrap();
-        Cluster { lab, _binary: binary }
+        Cluster { lab }
     }
 
     /// Migrates process `pid` of `n1` and counts the outcome. Returns whether it succeeded.
@@ -93,8 +83,6 @@ pub fn number_from(variable: &str) -> Option<usize> {
     let text = env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number")))
 }
-
-const BINARY_VARIABLE: &str = "HOMING_BINARY";
 
 /// Thousands of wardens leave a log each, and most of those are empty.
 const RECENT_LOGS: &str = "find /run/homing/wardens /var/log/homing.log -name '*.log' -size +0 -mmin -5 -exec tail -v -n 15 {} + || true";

@@ -20,6 +20,8 @@ pub enum LabError {
     Uplink(#[from] UplinkError),
     #[error("cannot use the lab's directory or that of the built programs")]
     Directory(#[source] io::Error),
+    #[error("cannot copy {path}, which HOMING_BINARY names")]
+    Binary { path: PathBuf, source: io::Error },
     #[error("cannot start node {name}")]
     Node { name: String, source: Box<NodeError> },
     #[error("cannot fill the container image")]

@@ -4,6 +4,7 @@
 //! namespaces also its own clocks. Test data is written to one node and exists nowhere else.
 
 mod agents;
+mod binary;
 mod census;
 mod containers;
 mod exec;
@@ -27,6 +28,7 @@ use node_agent::dev::uplink::Uplink;
 use tempfile::TempDir;
 
 pub use agents::AGENT_LOG;
+pub use binary::homing;
 pub use census::{control_groups, is_deserted};
 use containers::Image;
 pub use exec::{Finished, Part, Program, Running, User};
@@ -146,12 +148,4 @@ pub fn programs() -> Result<PathBuf, LabError> {
     let directory = own.parent().unwrap_or(Path::new("/"));
     let is_test = directory.file_name().is_some_and(|name| name == "deps");
     Ok(if is_test { directory.parent().unwrap_or(directory) } else { directory }.to_owned())
-}
-
-/// The `homing` command under test.
-///
-/// # Errors
-/// As [`programs`].
-pub fn homing() -> Result<PathBuf, LabError> {
-    programs().map(|directory| directory.join("lab-homing"))
 }
