@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use machine::proc::user_name;
+use machine::shares::{Claim, Exceeded, Shares};
 use tokio::task::spawn_local;
 
 use super::Relay;
@@ -40,15 +41,17 @@ pub(super) struct Traffic {
 }
 
 /// What is given out.
-#[derive(Default)]
 pub(super) struct Tickets {
     pub(super) places: Places,
-    /// With the time at which each was last asked for.
-    workers: RefCell<HashMap<User, (Rc<Worker>, Instant)>>,
+    workers: RefCell<HashMap<User, Kept>>,
+    worker_shares: Shares,
     traffic: RefCell<HashMap<String, Rc<Traffic>>>,
     /// By the inode of the socket that stands for each at its server.
     clients: RefCell<HashMap<u64, Counted>>,
 }
+
+/// A worker, the time of its last use, and its place in its user's share.
+type Kept = (Rc<Worker>, Instant, Claim);
 
 /// With the bytes of its connection.
 type Counted = (Party, Rc<Cell<u64>>);
@@ -173,17 +176,34 @@ impl Drop for Ticket {
     }
 }
 
+impl Default for Tickets {
+    fn default() -> Tickets {
+        Tickets {
+            places: Places::default(),
+            workers: RefCell::default(),
+            worker_shares: Shares::new(WORKERS_MAX, WORKERS_PER_USER_MAX),
+            traffic: RefCell::default(),
+            clients: RefCell::default(),
+        }
+    }
+}
+
 impl Tickets {
     pub(super) fn worker(&self, user: &User) -> io::Result<Rc<Worker>> {
         let mut workers = self.workers.borrow_mut();
-        let worker = match workers.remove(user) {
-            Some((worker, _)) if !worker.is_gone() => worker,
-            _ if workers.len() >= WORKERS_MAX => {
-                return Err(io::Error::other(format!("{WORKERS_MAX} users have connections here")));
+        let (worker, claim) = match workers.remove(user).filter(|(worker, ..)| !worker.is_gone()) {
+            Some((worker, _, claim)) => (worker, claim),
+            None => {
+                let claim = self.worker_shares.claim(user.uid, 1).map_err(|Exceeded { held, .. }| {
+                    io::Error::other(format!(
+                        "{} has {held} homing-port processes here, one for each combination of groups, and no more are free for that user",
+                        user_name(user.uid)
+                    ))
+                })?;
+                (Rc::new(Worker::start(user)?), claim)
             }
-            _ => Rc::new(Worker::start(user)?),
         };
-        workers.insert(user.clone(), (Rc::clone(&worker), Instant::now()));
+        workers.insert(user.clone(), (Rc::clone(&worker), Instant::now(), claim));
         Ok(worker)
     }
 
@@ -211,7 +231,7 @@ impl Tickets {
     pub(super) fn tidy(&self) -> bool {
         self.workers
             .borrow_mut()
-            .retain(|_, (worker, asked)| Rc::strong_count(worker) > 1 || asked.elapsed() < WORKER_KEPT);
+            .retain(|_, (worker, asked, _)| Rc::strong_count(worker) > 1 || asked.elapsed() < WORKER_KEPT);
         self.traffic.borrow_mut().retain(|_, port| {
             port.messages_per_s.set(port.messages.take());
             Rc::strong_count(port) > 1 || port.messages_per_s.get() > 0
@@ -221,5 +241,8 @@ impl Tickets {
 }
 
 const SHORT_BYTES: usize = 4096;
-const WORKERS_MAX: usize = 512;
+const WORKERS_MAX: u64 = 512;
+
+/// A user has one for each combination of groups.
+const WORKERS_PER_USER_MAX: u64 = 64;
 const WORKER_KEPT: Duration = Duration::from_secs(30);
