@@ -1,8 +1,10 @@
 //! Programs at the limits that the manual states, with unusual layouts, and refusals that must come before a move begins.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
+mod bodies;
 mod kernel;
 mod memory;
+mod ports;
 mod refusals;
 mod sizes;
 mod subject;
@@ -23,7 +25,15 @@ fn main() -> ExitCode {
         .on(Namespaces, "a_step_lasts_as_long_as_memory_is_sent", memory::slow_network)
         .on(Namespaces, "sparse_memory_stays_sparse", memory::sparse)
         .on(Namespaces, "the_monotonic_clock_does_not_step_back_after_home_has_slept", memory::clock)
-        .on(Namespaces, "timers_and_filters_of_threads_are_refused_before_the_move", refusals::early)
+        .on(Namespaces, "a_body_has_no_uid_that_sssd_could_give_to_a_person", bodies::uid)
+        .on(Namespaces, "reads_that_move_the_file_position_count_as_effects", bodies::effects)
+        .on(Namespaces, "a_confined_program_maps_one_page_of_a_file_that_is_written", bodies::confined_page)
+        .on(Namespaces, "directories_of_ports_hold_the_documented_files_and_bytes", ports::directories)
+        .on(Namespaces, "the_1025th_datagram_client_displaces_the_first", ports::datagram_clients)
+        .on(Namespaces, "the_ports_of_a_node_serve_32_clients_of_a_user_and_256_in_all", ports::node_clients)
+        .on(Namespaces, "a_long_path_is_refused_and_the_513th_port_displaces_none", ports::names)
+        .on(Namespaces, "cpu_time_timers_are_refused_before_the_move", refusals::timers)
+        .on(Namespaces, "filters_of_threads_are_refused_before_the_move", refusals::filters)
         .on(Namespaces, "a_family_is_taken_by_one_move_at_a_time", refusals::concurrent)
         .on(Namespaces, "a_process_that_ends_under_a_move_is_reported_as_ended", refusals::ended);
     if !is_full() {
@@ -31,6 +41,7 @@ fn main() -> ExitCode {
     }
     tests
         .on(Namespaces, "the_most_mappings_move_out_on_and_home", sizes::mappings)
+        .on(Namespaces, "a_user_who_pins_1024_processes_leaves_room_for_others", sizes::pins)
         .on(Machines(Machine::with(Kernel::ALL[1])), "debians_kernel_is_home_and_guest", kernel::debian)
         .run()
 }

@@ -1,25 +1,31 @@
 //! Refusals that come before a move begins, with the true reason.
 
-use cluster_tests::lab::{Ground, Lab, Program, User, kill, resume};
+use cluster_tests::lab::{Ground, Lab, Program, Running, User, kill, resume};
 use cluster_tests::support::{PATIENCE, cluster, migrate, wait_for};
 
 use crate::subject::{Subject, assert_refused, suspended_warden};
 
-pub(crate) fn early(ground: Ground) {
+pub(crate) fn timers(ground: Ground) {
     let lab = cluster(ground, 2);
-    let start = |script: &str| {
-        let script = format!("{script}\nprint('ready', flush=True)\nimport time; time.sleep(1000)");
-        let running =
-            lab.node(1).exec(&Program::new("python3").args(&["-c", &script]).user(User::Worker)).unwrap();
-        running.wait_for_output(PATIENCE, |output| output == b"ready\n").unwrap();
-        running
-    };
-    let profiled = start(&format!("{HANDLER}; signal.setitimer(signal.ITIMER_PROF, 100, 100)"));
+    let profiled = start(&lab, &format!("{HANDLER}; signal.setitimer(signal.ITIMER_PROF, 100, 100)"));
     assert_refused(&lab, profiled.pid(), "setitimer");
-    let filtered = start(FILTERED_THREAD);
-    assert_refused(&lab, filtered.pid(), "seccomp");
-    let only_handler = start(HANDLER);
+    let only_handler = start(&lab, HANDLER);
     migrate(&lab, only_handler.pid(), "n2");
+}
+
+pub(crate) fn filters(ground: Ground) {
+    let lab = cluster(ground, 2);
+    let filtered = start(&lab, FILTERED_THREAD);
+    assert_refused(&lab, filtered.pid(), "seccomp");
+}
+
+/// Runs a Python script, whose process then sleeps.
+fn start(lab: &Lab, script: &str) -> Running {
+    let script = format!("{script}\nprint('ready', flush=True)\nimport time; time.sleep(1000)");
+    let running =
+        lab.node(1).exec(&Program::new("python3").args(&["-c", &script]).user(User::Worker)).unwrap();
+    running.wait_for_output(PATIENCE, |output| output == b"ready\n").unwrap();
+    running
 }
 
 /// An agent learns the members of a family only some time after a move has begun, so the wardens must exclude each other.

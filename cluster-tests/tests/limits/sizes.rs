@@ -1,7 +1,7 @@
 //! The largest programs that may move, and the smallest that may not.
 
-use cluster_tests::lab::Ground;
-use cluster_tests::support::{cluster, migrate, times};
+use cluster_tests::lab::{Ground, Program, User, homing};
+use cluster_tests::support::{PATIENCE, cluster, migrate, times, wait_for};
 
 use crate::subject::{Subject, assert_refused};
 
@@ -38,4 +38,14 @@ pub(crate) fn family(ground: Ground) {
     subject.go(&lab, "n2");
     assert_eq!(lab.node(2).bodies().unwrap().len(), processes);
     subject.go(&lab, "home");
+}
+
+pub(crate) fn pins(ground: Ground) {
+    let lab = cluster(ground, 1);
+    let (node, homing) = (lab.node(1), homing().unwrap());
+    let script = r#"for _ in {1..1024}; do sleep 1000 & "$0" pin -q $! || exit; done; echo pinned; wait"#;
+    let crowd = node.exec(&Program::new("bash").args(&["-c", script, &homing.to_string_lossy()])).unwrap();
+    crowd.wait_for_output(4 * PATIENCE, |output| output == b"pinned\n").unwrap();
+    let _run = node.start_homing_as(User::Colleague, &["run", "--", "sleep", "1000"]).unwrap();
+    wait_for("the other user's run in ps", || node.homing(&["ps"]).unwrap().text().contains("colleague"));
 }

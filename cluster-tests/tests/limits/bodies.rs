@@ -1,0 +1,78 @@
+//! What a body is, and may do, at its guest.
+
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+
+use cluster_tests::lab::{Ground, Lab, Program, Running, homing};
+use cluster_tests::support::{PATIENCE, cluster, migrate, wait_for};
+use serde_json::Value;
+
+use crate::subject::Subject;
+
+/// A person with the same UID could signal the body.
+pub(crate) fn uid(ground: Ground) {
+    let lab = cluster(ground, 2);
+    let mut subject = Subject::start(&lab, "heap 1");
+    subject.go(&lab, "n2");
+    let uid = fs::metadata(format!("/proc/{}", lab.node(2).bodies().unwrap()[0])).unwrap().uid();
+    assert!(uid > SSSD_UID_MAX, "the body has UID {uid}");
+}
+
+pub(crate) fn effects(ground: Ground) {
+    let lab = cluster(ground, 2);
+    let running = run_away(&lab, &[], READER);
+    let row = || {
+        let listed = lab.node(1).homing(&["ps", "--json"]).unwrap().output;
+        let listed: Value = serde_json::from_slice(&listed).unwrap();
+        listed["processes"].as_array().unwrap().iter().find(|row| row["pid"] == running.pid()).cloned()
+    };
+    let effects = || row().and_then(|row| row["effects"].as_u64()).unwrap_or(0);
+    wait_for("the count of its 1000 reads", || effects() >= 1000);
+}
+
+pub(crate) fn confined_page(ground: Ground) {
+    let lab = cluster(ground, 2);
+    let running = run_away(&lab, &["--confine", "compute"], MAPPER);
+    assert_eq!(running.finish(PATIENCE).unwrap().text(), "ready\n4096 mapped\n4097 ENODEV\ndone");
+}
+
+/// Starts a Python script with these flags of `run`, and lets it go on at `n2` until it is done.
+fn run_away(lab: &Lab, flags: &[&str], script: &str) -> Running {
+    let run = Program::new(homing().unwrap()).args(&["run"]).args(flags);
+    let mut running = lab.node(1).exec(&run.args(&["--", "python3", "-u", "-c", script])).unwrap();
+    running.wait_for_output(PATIENCE, |output| output == b"ready\n").unwrap();
+    migrate(lab, running.pid(), "n2");
+    writeln!(running.stdin().unwrap()).unwrap();
+    running.wait_for_output(PATIENCE, |output| output.ends_with(b"done\n")).unwrap();
+    running
+}
+
+/// The default of `ldap_idmap_range_max`.
+const SSSD_UID_MAX: u32 = 2_000_200_000;
+
+/// Python calls `preadv2`; an offset of -1 stands for the file position.
+const READER: &str = r#"
+import os, signal
+source = os.open("/usr/bin/bash", os.O_RDONLY)
+input("ready\n")
+for _ in range(1000):
+    os.preadv(source, [bytearray(1)], -1, os.RWF_HIPRI)
+assert os.lseek(source, 0, os.SEEK_CUR) == 1000
+print("done")
+signal.pause()
+"#;
+
+const MAPPER: &str = r#"
+import errno, mmap, os
+file = os.open("/tmp/flag", os.O_RDWR | os.O_CREAT, 0o600)
+os.ftruncate(file, 8192)
+input("ready\n")
+for length in 4096, 4097:
+    try:
+        mmap.mmap(file, length, prot=mmap.PROT_READ)
+        print(length, "mapped")
+    except OSError as error:
+        print(length, errno.errorcode[error.errno])
+print("done")
+"#;
