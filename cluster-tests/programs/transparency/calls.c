@@ -181,6 +181,25 @@ CASE(large_append_before_an_exec)
     SHOW(lseek(file, 0, SEEK_END));
 }
 
+static void append_away(size_t bytes)
+{
+    int file = open("/tmp", O_TMPFILE | O_WRONLY | O_APPEND, 0600);
+
+    station();
+    SHOW(write(file, buffer, bytes));
+}
+
+/* Home sees the length rounded up to 8 bytes. */
+CASE(append_below_256_kib)
+{
+    append_away(MIB / 4 - 8);
+}
+
+CASE(append_of_256_kib)
+{
+    append_away(MIB / 4);
+}
+
 static void pass_large_datagram(int is_sent_away)
 {
     int pair[2], room = MIB, bytes = 300000;

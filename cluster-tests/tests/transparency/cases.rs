@@ -26,6 +26,8 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("wait_for_a_whole_message", ComesHome("recvmsg with descriptor 3, flags 0x100")),
     ("large_write_through_a_hop", Moves),
     ("large_append_before_an_exec", Moves),
+    ("append_below_256_kib", Moves),
+    ("append_of_256_kib", ComesHome("write")),
     ("large_datagram_sent", ComesHome("a write of more than 256 KiB that must stay whole")),
     ("large_datagram_received", ComesHome("recvfrom with descriptor 3, a buffer of 1048576 bytes")),
     ("direct_vectors", Moves),
