@@ -212,3 +212,20 @@ const INLINE_BYTES: usize = 64 << 10;
 const INLINE: u8 = b'm';
 const IN_MEMORY: u8 = b'M';
 const REFUSAL: u8 = b'e';
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_body_of_64_kib_or_more_goes_in_a_memfd() {
+        let (sender, receiver) = link().unwrap();
+        for (bytes, form) in [((64 << 10) - 1, b"m"), (64 << 10, b"M")] {
+            let (body, mut first) = (vec![7; bytes], [0]);
+            sender.send(&body, &[]).unwrap();
+            net::recv(&receiver, &mut first, RecvFlags::PEEK).unwrap();
+            assert_eq!(&first, form);
+            assert!(receiver.recv().unwrap().unwrap().body == body);
+        }
+    }
+}

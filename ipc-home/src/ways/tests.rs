@@ -251,6 +251,30 @@ fn a_guest_has_a_say_in_its_own_ways_alone_and_cannot_overfill_them() {
     assert_eq!(write(KEYS[1], &[0]), (Phase::Folding, full.len()));
 }
 
+#[test]
+fn a_family_has_at_most_128_ends() {
+    let mut ways = Ways::new(KEYS[0]);
+    for (id, fd) in (1..=129).zip(3..) {
+        let holders = vec![(Descriptor { fd, ..FD }, true)];
+        let end =
+            End { holders, epolls: Vec::new(), inbound: CAPACITY, outbound: CAPACITY, sender: Vec::new() };
+        let partner = Partner { way: id, key: KEYS[1], ip: [0; 4].into(), node: "".into() };
+        ways.order(id, Order::Hold(end, partner));
+        assert_eq!(ways.get(id).is_some(), id <= 128, "{id}");
+    }
+}
+
+#[test]
+fn only_buffers_of_the_documented_sizes_get_a_way() {
+    let check = |kind: fn(usize) -> Capacity, least: usize, most: usize| {
+        let sizes = [least - 1, least, most, most + 1];
+        assert_eq!(sizes.map(|size| kind(size).is_usual()), [false, true, true, false], "{sizes:?}");
+    };
+    check(Capacity::Pipe, 64 << 10, 512 << 10);
+    check(Capacity::Stream, 128 << 10, 440 << 10);
+    check(Capacity::Packets, 128 << 10, 240 << 10);
+}
+
 fn byte(position: usize) -> u8 {
     (position % 251).to_le_bytes()[0]
 }

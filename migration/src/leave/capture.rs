@@ -281,3 +281,30 @@ const PENDING_SIGNALS_MAX: usize = 4096;
 
 const SIGNALS: u64 = 64;
 const MEMBARRIER_GET_REGISTRATIONS: u64 = 512;
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+
+    use super::*;
+    use crate::process::tracee::Running;
+    use crate::sys::signal;
+
+    #[test]
+    fn at_most_4096_pending_signals_are_captured() {
+        let waiter = Waiter::new().unwrap();
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let task = Running::seize(child.id(), 0).unwrap();
+        task.interrupt().unwrap();
+        let _stopped = waiter.next(task).unwrap();
+        let queue_more = |count| {
+            (0..count).for_each(|_| signal::kill(child.id(), libc::SIGRTMIN()).unwrap());
+            queued(child.id(), Queue::Process).map(|signals| signals.len())
+        };
+        let (at_the_limit, beyond) = (queue_more(4096), queue_more(1));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!(at_the_limit.unwrap(), 4096);
+        assert!(matches!(beyond, Err(CaptureError::Signals)), "{beyond:?}");
+    }
+}

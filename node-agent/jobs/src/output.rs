@@ -120,8 +120,11 @@ impl Keeper {
 /// Whether the disk has only left what a node needs for itself: what the cluster agrees on may lie there, too.
 fn is_scarce(file: &File) -> io::Result<bool> {
     let disk = rustix::fs::fstatvfs(file)?;
-    let reserve = (disk.f_blocks / RESERVE_PART).min(RESERVE_BYTES_MAX / disk.f_frsize.max(1));
-    Ok(disk.f_bavail < reserve)
+    Ok(disk.f_bavail < reserved_blocks(disk.f_blocks, disk.f_frsize))
+}
+
+fn reserved_blocks(blocks: u64, block_bytes: u64) -> u64 {
+    (blocks / RESERVE_PART).min(RESERVE_BYTES_MAX / block_bytes.max(1))
 }
 
 /// A piece of output.
@@ -270,5 +273,21 @@ mod tests {
         let (first, all) = whole(dir.path(), 0);
         assert!(first > 0 && first.is_multiple_of(FILE_BYTES));
         assert_eq!(first + all.len() as u64, 2 * (FILES_KEPT + 2) * block.len() as u64);
+    }
+
+    #[test]
+    fn a_stream_keeps_32_mib_and_then_drops_its_oldest_8() {
+        let dir = tempfile::tempdir().unwrap();
+        let first_kept = || read(dir.path(), Stream::Out, 0).unwrap().offset;
+        let mut keeper = Keeper::new(dir.path(), Stream::Out);
+        keeper.keep(&vec![b'x'; 32 << 20]);
+        assert_eq!((first_kept(), keeper.dropped_bytes()), (0, 0));
+        keeper.keep(b"x");
+        assert_eq!(first_kept(), 8 << 20);
+    }
+
+    #[test]
+    fn output_leaves_a_twentieth_of_the_disk_or_512_mib_free() {
+        assert_eq!([10_220, 10_240, 10_260].map(|mib| reserved_blocks(mib, 1 << 20)), [511, 512, 512]);
     }
 }

@@ -168,3 +168,15 @@ pub const SHARE_BYTES_MAX: u64 = 4 << 30;
 
 /// The records are scanned this many times while the disk fills by one share.
 const SCANS_PER_SHARE: u64 = 16;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_share_is_a_tenth_of_the_disk_from_100_mib_to_4_gib() {
+        let (least, most) = (100 << 20, 4 << 30);
+        assert_eq!([least - 1, least, least + 1].map(|tenth| share(10 * tenth)), [least, least, least + 1]);
+        assert_eq!([most - 1, most, most + 1].map(|tenth| share(10 * tenth)), [most - 1, most, most]);
+    }
+}

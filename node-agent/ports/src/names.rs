@@ -173,4 +173,11 @@ mod tests {
             assert!(!is_taken(text), "{text}");
         }
     }
+
+    #[test]
+    fn a_name_has_at_most_107_bytes_and_4_parts() {
+        let is_taken = |text: &str| Name::try_from(text.to_owned()).is_ok();
+        assert!(is_taken(&"x".repeat(107)) && !is_taken(&"x".repeat(108)));
+        assert!(is_taken("a/b/c/d") && !is_taken("a/b/c/d/e"));
+    }
 }

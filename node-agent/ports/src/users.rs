@@ -124,4 +124,10 @@ mod tests {
         assert!(covers("100-199", "bravo", 199) && !covers("100-199", "bravo", 200));
         assert!(["", "9-1", "no-such-user", "B:root"].into_iter().all(|text| text.parse::<Trust>().is_err()));
     }
+
+    #[test]
+    fn people_are_the_users_from_1000_to_59999_and_above_65535() {
+        let uids = [999, 1000, 59_999, 60_000, 65_535, 65_536];
+        assert_eq!(uids.map(is_person), [false, true, true, false, false, true]);
+    }
 }

@@ -191,3 +191,24 @@ pub(super) const TELLS_LENT_ENDS: &str = "tells lent ends";
 const ENDS_MAX: usize = 8000;
 const CONNECTIONS_MAX: usize = 2500;
 const COMMAND_BYTES_MAX: usize = 32;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn at_most_2500_connections_are_shown() {
+        let shown = |pipes: u64| {
+            let end = |pid, inode, writes| Held {
+                pid,
+                command: "cat".into(),
+                end: End::Pipe { inode, writes },
+                inode,
+                received_bytes: None,
+            };
+            let ends = (0..pipes).flat_map(|inode| [end(7, inode, true), end(8, inode, false)]);
+            pair(&[("n1".into(), ends.collect())]).len()
+        };
+        assert_eq!([shown(2499), shown(2500), shown(2501)], [2499, 2500, 2500]);
+    }
+}

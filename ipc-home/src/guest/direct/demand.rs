@@ -32,3 +32,33 @@ impl Demand {
 
 /// Opening and folding a way takes about as long as so many forwarded calls.
 const CALLS_MIN: u32 = 32;
+
+#[cfg(test)]
+mod tests {
+    use migration::travel::image::Rest;
+
+    use super::*;
+    use crate::guest::state::Kind;
+
+    #[test]
+    fn a_descriptor_is_busy_at_its_32nd_call_within_a_second() {
+        let start = Instant::now();
+        let read_at = |ms| Waiting {
+            notification: 0,
+            nr: libc::SYS_read.try_into().unwrap(),
+            args: [3, 0, 0, 0, 0, 0],
+            kind: Kind::Mirrored,
+            began: start + Duration::from_millis(ms),
+            file: None,
+            is_again: false,
+            is_open: false,
+            rest: Rest::default(),
+            moved: 0,
+        };
+        for (last_ms, is_busy) in [(999, true), (1000, false)] {
+            let mut demand = Demand::default();
+            assert!((0..31).all(|ms| demand.count(7, &read_at(ms)).is_none()));
+            assert_eq!(demand.count(7, &read_at(last_ms)).is_some(), is_busy);
+        }
+    }
+}

@@ -130,3 +130,18 @@ fn an_authority_is_forgotten_only_when_nobody_needs_it() {
     membership.apply(rotate("third")).unwrap();
     assert_eq!((membership.rotation().unwrap().number, step(&membership)), (2, Step::Trust));
 }
+
+#[test]
+fn a_cluster_has_at_most_257_nodes() {
+    let mut membership = founded();
+    let mut join = |number: u32| {
+        let (mut token, mut id) = (token(0, Role::Node), id(0));
+        token.record.id = number.to_le_bytes();
+        id.0[..4].copy_from_slice(&token.record.id);
+        let admit = Command::Admit { token: token.record.id, id, name: format!("n{number}") };
+        membership.apply(Command::AddToken { now_s: 0, token }).unwrap();
+        membership.apply(admit)
+    };
+    (2..=257).for_each(|number| join(number).unwrap());
+    assert_eq!(join(258), Err(Refused::TooManyNodes));
+}

@@ -70,3 +70,19 @@ const LITTLE: Room = Room { jobs: 500, bytes: 512 << 10 };
 const KEPT: Room = Room { jobs: JOBS_MAX / 6, bytes: BYTES_MAX / 6 };
 
 const KEPT_FOR_ROOT: Room = Room { jobs: JOBS_MAX / 48, bytes: BYTES_MAX / 48 };
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_sixth_of_48_mib_is_for_users_who_have_little() {
+        let room = |bytes| Room { jobs: 1, bytes };
+        let (much, little) = (room(1 << 20), room(1 << 10));
+        assert!(leaves_enough(1000, much, room(40 << 20)));
+        assert!(!leaves_enough(1000, much, room((40 << 20) + 1)));
+        assert!(leaves_enough(1000, little, room((40 << 20) + 1)));
+        assert!(leaves_enough(0, much, room(48 << 20)));
+        assert!(!leaves_enough(0, much, room((48 << 20) + 1)));
+    }
+}

@@ -232,6 +232,15 @@ fn the_limits_hold() {
 }
 
 #[test]
+fn a_description_takes_at_most_256_kib() {
+    let with_word = |bytes| Spec { program: ProgramSpec::Command(vec![vec![b'x'; bytes]]), ..spec() };
+    let overhead = submission(with_word(200_000)).bytes_needed().unwrap().0 - 200_000;
+    let (mut queue, longest) = (Queue::default(), (256 << 10) - overhead);
+    submit(&mut queue, with_word(longest)).unwrap();
+    assert_eq!(submit(&mut queue, with_word(longest + 1)), Err(Refused::TooLong { bytes: (256 << 10) + 1 }));
+}
+
+#[test]
 fn no_user_fills_the_memory_of_all_nodes() {
     let mut queue = Queue::default();
     let long = || Spec { program: ProgramSpec::Command(vec![vec![b'x'; SPEC_BYTES_MAX - 1000]]), ..spec() };

@@ -324,6 +324,19 @@ fn peers_that_talk_end_on_one_node() {
 }
 
 #[test]
+fn processes_leave_above_97_percent_of_the_memory_and_arrive_up_to_90() {
+    let tunables = Tunables::default();
+    let using = |mib| NodeLoad::new(NodeNumber(1), 4.0, 1.0, 10_000.0).unwrap().loaded(0.0, mib).unwrap();
+    let sheds = |mib| usher::needed(&using(mib), Pressure::default(), &tunables);
+    assert!(!sheds(9699.0) && sheds(9701.0));
+    let admit = |mem_mib| {
+        let claim = Claim { key: (NodeNumber(7), 1), demand: 1.0, mem_mib, now: seconds(0.0) };
+        Desk::default().admit(&claim, &using(8000.0), tunables.memory_hard, &tunables, |_| true)
+    };
+    assert_eq!([admit(999.0), admit(1001.0)], [Ok(()), Err(Refusal::Memory)]);
+}
+
+#[test]
 fn a_node_without_memory_sheds_the_smallest_process_that_is_enough() {
     let tunables = Tunables::default();
     let journey = Journey::default();

@@ -167,4 +167,13 @@ mod tests {
         assert_eq!(profiles.programs.len(), PROGRAMS_MAX);
         assert!(profiles.lifetimes("0").is_empty());
     }
+
+    #[test]
+    fn the_last_twenty_runs_count() {
+        let mut profiles = Profiles::default();
+        for run in 1..=21 {
+            profiles.note("cc", Run { cpu_s: f64::from(run), calls_per_cpu_s: 1.0, mem_mib: 1.0 });
+        }
+        assert_eq!(profiles.recent_cpu_s("cc"), (2..=21).map(f64::from).collect::<Vec<_>>());
+    }
 }

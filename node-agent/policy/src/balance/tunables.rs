@@ -141,3 +141,13 @@ pub fn in_slots(cores: f64) -> usize {
 
 /// However many processors a node has.
 const IN_SLOTS_MAX: f64 = 64.0;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_has_a_slot_for_every_four_cores_from_2_to_64() {
+        assert_eq!([1.0, 11.0, 12.0, 255.0, 256.0, 260.0].map(in_slots), [2, 2, 3, 63, 64, 64]);
+    }
+}

@@ -77,3 +77,21 @@ fn object(descriptor: &OwnedFd) -> Option<Object> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{MemfdFlags, fcntl_add_seals, ftruncate, memfd_create};
+
+    use super::*;
+
+    #[test]
+    fn a_memfd_of_at_most_1_gib_crosses_nodes() {
+        let crosses = |bytes| {
+            let memory = memfd_create("sparse", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING).unwrap();
+            ftruncate(&memory, bytes).unwrap();
+            fcntl_add_seals(&memory, SEALS).unwrap();
+            object(&memory).is_some()
+        };
+        assert!(crosses(1 << 30) && !crosses((1 << 30) + 1));
+    }
+}

@@ -91,3 +91,30 @@ fn share_out(candidates: &mut Vec<Candidate>, limit: usize) -> BTreeSet<u32> {
 
 /// Below one directory of a user or a service.
 const DIRECTORY_PORTS_MAX: usize = 512;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn candidates(uid: u32, count: u64) -> Vec<Candidate> {
+        let name = |inode| Name::try_from(format!("uid{uid}/{inode}")).unwrap();
+        (0..count).map(|inode| Candidate { name: name(inode), uid, is_listed: false, inode }).collect()
+    }
+
+    #[test]
+    fn a_directory_has_at_most_512_ports() {
+        assert!(!limit_directory(&mut candidates(7, 512)));
+        let mut all = candidates(7, 513);
+        assert!(limit_directory(&mut all));
+        assert!(all.iter().map(|candidate| candidate.inode).eq(0..512));
+    }
+
+    #[test]
+    fn a_node_has_at_most_4096_ports() {
+        let mut all: Vec<_> = (1..=8).flat_map(|uid| candidates(uid, 512)).collect();
+        assert!(limit_node(&mut all).is_empty());
+        all.extend(candidates(9, 1));
+        let losers = limit_node(&mut all);
+        assert!(all.len() == 4096 && losers.len() == 1 && !losers.contains(&9), "{losers:?}");
+    }
+}

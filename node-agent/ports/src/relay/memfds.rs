@@ -205,4 +205,32 @@ mod tests {
         memfds.collect();
         assert!(memfds.bytes.is_unused() && memfds.count.is_unused());
     }
+
+    #[tokio::test]
+    async fn a_user_has_at_most_2000_copies_and_all_users_8000() {
+        let memfds = of_two_pages_per_user();
+        let _earlier = memfds.count.claim(7, 1999).unwrap();
+        let _last = memfds.create(7).await.unwrap();
+        assert!(memfds.create(7).await.is_err());
+        let _others =
+            [(8, 2000), (9, 2000), (10, 1999)].map(|(uid, count)| memfds.count.claim(uid, count).unwrap());
+        let _last = memfds.create(11).await.unwrap();
+        assert!(memfds.create(12).await.is_err());
+    }
+
+    #[test]
+    fn the_copies_of_a_user_take_a_quarter_of_the_memory_and_those_of_all_users_half() {
+        let (bytes, quarter) = (Memfds::default().bytes, (proc::memory_bytes() / 4).max(1 << 30));
+        assert!(bytes.claim(7, quarter + 1).is_err());
+        let _claims = [7, 8].map(|uid| bytes.claim(uid, quarter).unwrap());
+        assert!(bytes.claim(9, 1).is_err());
+    }
+
+    #[tokio::test]
+    async fn a_copy_has_at_most_1_gib() {
+        let memfds = of_two_pages_per_user();
+        let mut draft = Draft { length: (1 << 30) - 1, ..memfds.create(7).await.unwrap() };
+        draft.append(&[1]).await.unwrap();
+        assert!(draft.append(&[0]).await.is_err());
+    }
 }

@@ -60,3 +60,26 @@ const QUEUED_MAX: u64 = 256;
 /// A connection takes up to two of the relay's 20,000 descriptors, and a queued one takes one.
 const DIRECTION_TOTAL: u64 = 4500;
 const QUEUED_TOTAL: u64 = 1500;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn take_all(places: &Places, uid: u32, pool: Pool) -> Vec<Place> {
+        std::iter::from_fn(|| places.try_take(uid, pool).ok()).collect()
+    }
+
+    #[test]
+    fn a_user_has_2000_connections_in_each_direction_and_256_that_wait() {
+        let places = Places::default();
+        let taken = [Pool::Outgoing, Pool::Incoming, Pool::Queued].map(|pool| take_all(&places, 7, pool));
+        assert_eq!(taken.each_ref().map(Vec::len), [2000, 2000, 256]);
+    }
+
+    #[test]
+    fn all_users_have_4500_connections_in_each_direction() {
+        let places = Places::default();
+        let of_all = |pool| (0..100).flat_map(|uid| take_all(&places, uid, pool)).collect::<Vec<_>>();
+        assert_eq!([Pool::Outgoing, Pool::Incoming].map(of_all).each_ref().map(Vec::len), [4500, 4500]);
+    }
+}

@@ -51,4 +51,11 @@ mod tests {
         let claims = [7, 8].map(|uid| std::iter::from_fn(|| ports.claim(uid).ok()).collect::<Vec<_>>());
         assert_eq!(claims.each_ref().map(Vec::len), [333, 111]);
     }
+
+    #[test]
+    fn the_default_range_holds_500_families_of_all_users() {
+        let ports = UdpPorts::new(&machine::config::WARDEN_PORTS.to_string().parse().unwrap());
+        let claims: Vec<_> = (1000..1501).filter_map(|uid| ports.claim(uid).ok()).collect();
+        assert_eq!(claims.len(), 500);
+    }
 }

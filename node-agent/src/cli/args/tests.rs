@@ -44,6 +44,7 @@ fn verbs_and_flags_are_understood() {
         "homing top --color never",
         "homing dev --nodes 3 --demo --for 10s",
         "homing dev --balance --demo",
+        "homing dev --nodes 32",
         "homing dev --tui",
         "homing dev --balance",
         "homing token create --ttl 2h",

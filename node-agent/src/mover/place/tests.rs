@@ -22,6 +22,12 @@ fn a_node_that_has_all_takes_it() {
 }
 
 #[test]
+fn a_node_takes_the_1024th_family_and_no_more() {
+    assert_eq!(check(&needs(), &Capacity { families: 1023, ..capacity() }), []);
+    assert_eq!(check(&needs(), &Capacity { families: 1024, ..capacity() }), [Refusal::Families]);
+}
+
+#[test]
 fn each_lack_is_named_and_has_its_exit_code() {
     let check = |needs: Needs, capacity: Capacity| match check(&needs, &capacity).as_slice() {
         [one] => (one.code(), one.to_string()),

@@ -70,3 +70,16 @@ fn a_user_at_the_limit_leaves_room_for_others() {
     assert!(manage(6_000_000, 1001));
     assert_eq!(care.full_users().collect::<Vec<_>>(), [1000]);
 }
+
+#[test]
+fn a_node_manages_at_most_16384_processes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut care = Care::load(dir.path().join("care.json")).unwrap();
+    let own = proc::process(std::process::id()).unwrap();
+    let manage = |number: &u32| {
+        let process = Process { pid: 5_000_000 + number, uids: [1000 + number % 100; 3], ..own.clone() };
+        care.take_descendant(&process, Mark::new(1, 1))
+    };
+    assert_eq!((0..16_385).filter(manage).count(), 16_384);
+    assert!(matches!(care.reached_limit(2000), Some(Limit::Node)));
+}
