@@ -71,7 +71,7 @@ pub(super) fn used_for_content(nr: u32, placed: &Placed, slot: u64) -> Vec<u64> 
 /// Calls on a descriptor that neither show nor change what is in the file.
 fn leaves_content_alone(nr: u32, args: &[u64; 6]) -> bool {
     match i64::from(nr) {
-        libc::SYS_fcntl => args[1] != libc::F_ADD_SEALS.unsigned_abs().into(),
+        libc::SYS_fcntl => args[1] != u64::from(libc::F_ADD_SEALS.unsigned_abs()),
         libc::SYS_close
         | libc::SYS_dup
         | libc::SYS_dup2

@@ -10,9 +10,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use machine::proc::user_name;
+use machine::user_files::Credentials;
 use migration::procfs::user_of;
 use migration::sys::openings::{self, Opening};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::getegid;
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 /// How long a process of another user waits for a family to come home.
 const OTHER_USERS_WAIT: Duration = Duration::from_secs(5);
@@ -60,8 +64,16 @@ impl Guard {
     /// # Errors
     /// The kernel's; EPERM where this process is not root of the machine.
     pub(super) fn begin(user: u32, rule: impl Rule) -> io::Result<Guard> {
-        let state = Arc::new(State { group: openings::group()?, queue: Mutex::default() });
         let (end, held) = pipe()?;
+        let group = group_for(user).map_err(|error| match error.raw_os_error() {
+            // The kernel has the same error for a full descriptor table.
+            Some(libc::EMFILE) if end.try_clone().is_ok() => io::Error::other(format!(
+                "{} has as many fanotify groups as fs.fanotify.max_user_groups allows",
+                user_name(user)
+            )),
+            _ => error,
+        })?;
+        let state = Arc::new(State { group, queue: Mutex::default() });
         let served = Arc::clone(&state);
         thread::Builder::new().name("openings".to_owned()).spawn(move || served.serve(&end, user, rule))?;
         Ok(Guard { state, _end: held })
@@ -153,6 +165,17 @@ impl State {
     }
 }
 
+/// Makes a fanotify group that counts, with its marks, against the limits of `user` instead of root's. The kernel charges the
+/// effective user, and asks only for CAP_SYS_ADMIN.
+fn group_for(user: u32) -> io::Result<OwnedFd> {
+    Credentials { uid: user, gid: getegid().as_raw(), groups: Vec::new() }.apply(|| {
+        let mut sets = capabilities(None)?;
+        sets.effective |= sets.permitted & CapabilitySet::SYS_ADMIN;
+        set_capabilities(None, sets)?;
+        Ok(openings::group()?)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::process::{Command, Stdio};
@@ -191,5 +214,21 @@ mod tests {
         assert!(guard.is_wanted() && other.try_wait().unwrap().is_none());
         drop(guard);
         assert!(other.wait().unwrap().success());
+    }
+
+    #[test]
+    fn a_user_without_a_free_group_affects_no_other_user() {
+        let (greedy, other) = (4_200_001, 4_200_002);
+        let begin = |user| Guard::begin(user, Everybody(mpsc::channel().0));
+        if begin(0).is_err() {
+            return println!("this needs root of the machine");
+        }
+        let limit = std::fs::read_to_string("/proc/sys/fs/fanotify/max_user_groups").unwrap();
+        let _guards: Vec<Guard> =
+            (0..limit.trim().parse().unwrap()).map(|_: u32| begin(greedy).unwrap()).collect();
+        let refusal = begin(greedy).unwrap_err().to_string();
+        assert!(refusal.starts_with("4200001 has as many fanotify groups"), "{refusal}");
+        let file = tempfile::tempfile().unwrap();
+        [other, 0].into_iter().for_each(|user| begin(user).unwrap().watch(&file).unwrap());
     }
 }

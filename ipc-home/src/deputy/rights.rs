@@ -75,7 +75,7 @@ mod tests {
         let credentials = message(libc::SOL_SOCKET, libc::SCM_CREDENTIALS, &[1; 12]);
         let numbers = message(libc::SOL_SOCKET, libc::SCM_RIGHTS, &[5, 0, 0, 0, 7, 1, 0, 0, 9, 0, 0, 0]);
         assert_eq!(rights(&[credentials.clone(), numbers, credentials].concat()), [5, 263, 9]);
-        assert_eq!(rights(&[0; 7]), []);
-        assert_eq!(rights(&[0; 64]), []);
+        assert_eq!(rights(&[0; 7]), [0; 0]);
+        assert_eq!(rights(&[0; 64]), [0; 0]);
     }
 }

@@ -21,7 +21,7 @@ use crate::deputy::guard::{Guard, Rule};
 #[derive(Debug, Default)]
 pub(super) struct Leased {
     table: Table,
-    /// Missing where the kernel grants no fanotify group.
+    /// Missing while the table is empty, and where the kernel grants no fanotify group.
     guard: Option<Guard>,
 }
 
@@ -43,14 +43,21 @@ impl Leased {
     /// As [`lease::take`].
     pub(super) fn add(&mut self, user: u32, id: FileId, file: File) -> Result<(), Errno> {
         if self.guard.is_none() {
-            self.guard = Guard::begin(user, Writers(self.table.clone())).ok();
+            match Guard::begin(user, Writers(self.table.clone())) {
+                Ok(guard) => self.guard = Some(guard),
+                Err(error) if self.is_empty() => tracing::warn!(%error, "mapped files have no guard"),
+                Err(_) => {}
+            }
         }
         if self.guard.as_ref().is_none_or(|guard| guard.watch(&file).is_err()) {
             tracing::debug!("a leased file has no guard: opening it for writing with O_NONBLOCK fails");
         }
         let mut table = self.table.lock();
-        lease::take(file.as_fd())
-            .inspect_err(|_| self.guard.iter().for_each(|guard| guard.unwatch(&file)))?;
+        if let Err(errno) = lease::take(file.as_fd()) {
+            self.guard.iter().for_each(|guard| guard.unwatch(&file));
+            self.guard.take_if(|_| table.is_empty());
+            return Err(errno);
+        }
         table.insert(id, Lease { file: Arc::new(file), is_given_up: false });
         Ok(())
     }
@@ -73,6 +80,9 @@ impl Leased {
         }
         if let Some(guard) = &self.guard {
             guard.release(|opening| opened(opening).is_some_and(|id| released.contains_key(&id)));
+        }
+        if self.is_empty() {
+            self.guard = None;
         }
     }
 
@@ -134,4 +144,25 @@ fn is_traced_by_root(pid: u32) -> bool {
 
 fn opened(opening: &Opening) -> Option<FileId> {
     opening.file().metadata().ok().map(|file| identity(&file))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_guard_lasts_only_as_long_as_a_lease() {
+        let (mut leased, user) = (Leased::default(), rustix::process::geteuid().as_raw());
+        let (writer, path) = tempfile::NamedTempFile::new().unwrap().into_parts();
+        let id = identity(&writer.metadata().unwrap());
+        assert_eq!(leased.add(user, id, File::open(&path).unwrap()), Err(Errno(libc::EAGAIN)));
+        assert!(leased.guard.is_none());
+
+        drop(writer);
+        leased.add(user, id, File::open(&path).unwrap()).unwrap();
+        leased.retain(|_| true);
+        assert_eq!(leased.guard.is_some(), migration::sys::openings::group().is_ok());
+        leased.retain(|_| false);
+        assert!(leased.guard.is_none());
+    }
 }

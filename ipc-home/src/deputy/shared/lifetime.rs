@@ -26,6 +26,7 @@ impl SharedMemory {
     /// The guest has given these back.
     pub fn release(&mut self, numbers: &[u64]) {
         numbers.iter().for_each(|number| drop(self.memories.remove(number)));
+        self.release_unused_guard();
         self.kept = self.weight();
     }
 

@@ -1,5 +1,6 @@
 //! Protects shared memory that has a name from processes at home that open it while its content is at a guest.
 
+use std::fs::File;
 use std::io::{self, PipeWriter, Write, pipe};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
@@ -33,9 +34,11 @@ pub enum Unprotected {
 /// The guard of a family's memory.
 #[derive(Debug)]
 pub(super) struct Openers {
-    guard: Guard,
+    /// Missing while no memory is guarded. The pipe stays, since the warden listens to it.
+    guard: Option<Guard>,
     /// Readable when a process has begun to wait.
     news: OwnedFd,
+    notify: PipeWriter,
 }
 
 impl SharedMemory {
@@ -76,14 +79,23 @@ impl SharedMemory {
         }
         let openers = match self.openers.take() {
             Some(openers) => openers,
-            None => Openers::begin(user)?,
+            None => Openers::new()?,
         };
-        self.openers.insert(openers).guard.watch(&memory.file)?;
+        self.openers.insert(openers).watch(user, &memory.file)?;
         memory.is_guarded = true;
         Ok(())
     }
 
-    /// Readable when a process opens guarded memory; `None` if there is none.
+    /// Gives the fanotify group back if no guarded memory is left.
+    pub(super) fn release_unused_guard(&mut self) {
+        if let Some(openers) = &mut self.openers
+            && !self.memories.values().any(|memory| memory.is_guarded)
+        {
+            openers.guard = None;
+        }
+    }
+
+    /// Readable when a process opens guarded memory; `None` if there never was any.
     #[must_use]
     pub fn news(&self) -> Option<&OwnedFd> {
         self.openers.as_ref().map(|openers| &openers.news)
@@ -92,7 +104,7 @@ impl SharedMemory {
     /// Lets the family's own processes go on, and returns whether another one wants the family to come home.
     #[must_use]
     pub fn is_wanted(&self, family: &[u32]) -> bool {
-        self.openers.as_ref().is_some_and(|Openers { guard, .. }| {
+        self.openers.as_ref().and_then(|openers| openers.guard.as_ref()).is_some_and(|guard| {
             guard.release(|opening| family.contains(&opening.pid));
             guard.is_wanted()
         })
@@ -100,11 +112,21 @@ impl SharedMemory {
 }
 
 impl Openers {
-    fn begin(user: u32) -> io::Result<Openers> {
+    fn new() -> io::Result<Openers> {
         let (news, notify) = pipe()?;
         ioctl_fionbio(&news, true)?;
         ioctl_fionbio(&notify, true)?;
-        Ok(Openers { guard: Guard::begin(user, Everybody(notify))?, news: news.into() })
+        Ok(Openers { guard: None, news: news.into(), notify })
+    }
+
+    fn watch(&mut self, user: u32, file: &File) -> io::Result<()> {
+        if let Some(guard) = &self.guard {
+            return guard.watch(file);
+        }
+        let guard = Guard::begin(user, Everybody(self.notify.try_clone()?))?;
+        guard.watch(file)?;
+        self.guard = Some(guard);
+        Ok(())
     }
 }
 
