@@ -204,7 +204,7 @@ impl Bounds {
             let from = i.checked_sub(1).filter(|before| row.args[*before] == Arg::Fd);
             let from = from.map_or(libc::AT_FDCWD, |before| low(call.args()[before]).cast_signed());
             let named = paths::named(pid, from, text)?;
-            let place = match paths::place(&named, follows) {
+            let paths::Place { path: place, can_be_renamed } = match paths::place(pid, &named, follows) {
                 Ok(place) => place,
                 // What is missing elsewhere is nobody's business.
                 Err(errno) if paths::is_plain(&named) && self.covers(&named, purpose) => return Err(errno),
@@ -213,10 +213,7 @@ impl Bounds {
             // Any other link may lead to what this warden has open itself, and that is mostly `/dev/null`.
             let is_known = place == named || named.starts_with(format!("/proc/{pid}"));
             let is_detour = !is_known && DEVICES.iter().any(|device| place == Path::new(device));
-            if is_detour
-                || !self.covers(&place, purpose)
-                || purpose == Use::Rename && !paths::can_be_renamed(&place)
-            {
+            if is_detour || !self.covers(&place, purpose) || purpose == Use::Rename && !can_be_renamed {
                 return Err(libc::EACCES);
             }
             if !call.set_text(i, place.as_os_str().as_encoded_bytes()) {

@@ -7,6 +7,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
+use machine::user_files::{Credentials, Handle};
+
 /// What a process names by a path, from one of its descriptors or from its working directory on.
 pub(super) fn named(pid: u32, from: i32, path: &[u8]) -> Result<PathBuf, i32> {
     let path = Path::new(OsStr::from_bytes(path));
@@ -41,31 +43,69 @@ fn seen_by(pid: u32, path: &Path) -> PathBuf {
     }
 }
 
-/// Where that is, without any link on the way. If `follows`, it is not one itself.
-pub(super) fn place(named: &Path, follows: bool) -> Result<PathBuf, i32> {
-    let errno = |error: io::Error| error.raw_os_error().unwrap_or(libc::EACCES);
-    let Some((parent, name)) = named.parent().zip(named.file_name()) else {
-        return fs::canonicalize(named).map_err(errno);
+/// Where a path leads.
+pub(super) struct Place {
+    /// No directory in it is a link.
+    pub(super) path: PathBuf,
+    /// It is a regular file, or missing. A link would lead elsewhere from another place, and a directory can hold some.
+    pub(super) can_be_renamed: bool,
+}
+
+/// Resolves an absolute path with the permissions of process `pid`. If `follows`, the result is no link itself.
+pub(super) fn place(pid: u32, named: &Path, follows: bool) -> Result<Place, i32> {
+    let resolved = Credentials::of_process(pid).and_then(|user| {
+        let named = expand_own_link(pid, named, follows)?;
+        resolve(&user, &named, follows).map_err(|error| {
+            // Magic links in `/proc` are refused with the same error as a loop.
+            let is_loop = |error: &io::Error| error.raw_os_error() == Some(libc::ELOOP);
+            let is_refused =
+                is_loop(&error) && !user.apply(|| fs::metadata(&named)).is_err_and(|error| is_loop(&error));
+            if is_refused { io::ErrorKind::PermissionDenied.into() } else { error }
+        })
+    });
+    resolved.map_err(|error| error.raw_os_error().unwrap_or(libc::EACCES))
+}
+
+fn resolve(user: &Credentials, named: &Path, follows: bool) -> io::Result<Place> {
+    let root = Handle::trusted(Path::new("/"))?;
+    let of = |file: Handle| Ok(Place { path: file.location()?, can_be_renamed: file.metadata().is_file() });
+    let Some((parent, name)) = named.parent().zip(named.file_name().map(Path::new)) else {
+        return of(root.resolve_as(user, named)?);
     };
-    let place = fs::canonicalize(parent).map_err(errno)?.join(name);
-    if follows && is_link(&place) {
+    let directory = root.resolve_as(user, parent)?;
+    let can_be_renamed = match user.apply(|| directory.beneath(name)) {
         // A link that leads nowhere leads to nothing that could be made there.
-        return fs::canonicalize(&place).map_err(errno);
-    }
-    Ok(place)
+        Ok(entry) if follows && entry.metadata().is_symlink() => return of(directory.resolve_as(user, name)?),
+        Ok(entry) => entry.metadata().is_file(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => true,
+        Err(error) => return Err(error),
+    };
+    Ok(Place { path: directory.location()?.join(name), can_be_renamed })
+}
+
+/// Replaces one of the process's own magic links, such as `/proc/PID/fd/1`, by its content, since [`Handle`] follows none.
+fn expand_own_link(pid: u32, named: &Path, follows: bool) -> io::Result<PathBuf> {
+    let own = PathBuf::from(format!("/proc/{pid}"));
+    let is_link = |path: &&Path| match path.strip_prefix(&own) {
+        Ok(name) => {
+            ["cwd", "root", "exe"].map(Path::new).contains(&name)
+                || name.parent() == Some(Path::new("fd")) && is_plain(name)
+        }
+        Err(_) => false,
+    };
+    let Some(link) = named.ancestors().skip(usize::from(!follows)).find(is_link) else {
+        return Ok(named.to_owned());
+    };
+    // That of a pipe or a socket is no path.
+    let mut target =
+        Some(link.read_link()?).filter(|target| target.is_absolute()).ok_or(io::ErrorKind::NotFound)?;
+    target.extend(named.components().skip(link.components().count()));
+    Ok(target)
 }
 
 /// Whether a path says without a look at the disk where it leads, but for links.
 pub(super) fn is_plain(path: &Path) -> bool {
     path.components().all(|part| part != Component::ParentDir)
-}
-
-/// A link would lead elsewhere from another place, and a directory can hold some.
-pub(super) fn can_be_renamed(place: &Path) -> bool {
-    match fs::symlink_metadata(place) {
-        Ok(seen) => seen.is_file(),
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
-    }
 }
 
 /// Whether a process sees the files that this one sees.
@@ -85,8 +125,4 @@ pub(super) fn memory_files(pid: u32) -> io::Result<Vec<String>> {
         }
     }
     Ok(reasons)
-}
-
-fn is_link(place: &Path) -> bool {
-    fs::symlink_metadata(place).is_ok_and(|seen| seen.is_symlink())
 }

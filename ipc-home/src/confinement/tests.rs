@@ -133,6 +133,43 @@ fn paths_are_followed_to_where_they_lead() {
 }
 
 #[test]
+fn paths_are_resolved_with_the_permissions_of_the_process() {
+    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::process::CommandExt;
+    use std::process::{Command, Stdio};
+
+    if !rustix::process::geteuid().is_root() {
+        return println!("this needs root");
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let top = fs::canonicalize(directory.path()).unwrap();
+    let (file, private) = (top.join("file"), top.join("private"));
+    fs::create_dir(&private).unwrap();
+    for (directory, mode) in [(&top, 0o755), (&private, 0o700)] {
+        fs::set_permissions(directory, fs::Permissions::from_mode(mode)).unwrap();
+    }
+    symlink(&file, private.join("link")).unwrap();
+    symlink("/proc/self/cwd", top.join("magic")).unwrap();
+    symlink("loop", top.join("loop")).unwrap();
+    let mut cat = Command::new("cat");
+    cat.uid(4242).gid(4242).current_dir(&top).stdin(Stdio::piped()).stdout(File::create(&file).unwrap());
+    let mut cat = cat.spawn().unwrap();
+    let pid = cat.id();
+    let place = |path: &str| {
+        let named = paths::named(pid, libc::AT_FDCWD, path.as_bytes())?;
+        paths::place(pid, &named, true).map(|place| place.path)
+    };
+    for path in ["file", "/dev/stdout", "/proc/self/cwd/file"] {
+        assert_eq!(place(path), Ok(file.clone()), "{path}");
+    }
+    for path in ["private/link", "private/../file", "private/missing/file", "magic", "/dev/stdin"] {
+        assert_eq!(place(path), Err(libc::EACCES), "{path}");
+    }
+    assert_eq!(place("loop"), Err(libc::ELOOP));
+    cat.wait().unwrap();
+}
+
+#[test]
 fn signals_stay_in_the_family() {
     let bounds = bounds(Profile::Files, Path::new("/nowhere"));
     for nr in [62, 129, 200, 234, 297] {

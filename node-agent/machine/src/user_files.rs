@@ -90,6 +90,14 @@ impl Handle {
         format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
     }
 
+    /// Returns the absolute path that the file has now, which contains no link.
+    ///
+    /// # Errors
+    /// Those of readlink(2).
+    pub fn location(&self) -> io::Result<PathBuf> {
+        self.path().read_link()
+    }
+
     fn open(from: BorrowedFd<'_>, path: &Path, flags: OFlags, resolve: ResolveFlags) -> io::Result<Handle> {
         let flags = flags | OFlags::PATH | OFlags::CLOEXEC;
         let file = File::from(openat2(from, path, flags, Mode::empty(), resolve)?);

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use migration::procfs;
 use migration::sys::confine;
 use rustix::process::{Gid, Uid, getegid, geteuid, getgroups};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
@@ -18,6 +19,27 @@ pub struct Credentials {
 }
 
 impl Credentials {
+    /// Returns the IDs with which a process accesses files.
+    ///
+    /// # Errors
+    /// When the process is gone.
+    pub fn of_process(pid: u32) -> io::Result<Credentials> {
+        let status = procfs::text(format!("/proc/{pid}/status"))?;
+        let ids = |key: &str| -> Option<Vec<u32>> {
+            let line = status.lines().find_map(|line| line.strip_prefix(key))?;
+            line.split_whitespace().map(|id| id.parse().ok()).collect()
+        };
+        // The file system ID follows the real, effective and saved ones.
+        let parse = || {
+            Some(Credentials {
+                uid: *ids("Uid:")?.get(3)?,
+                gid: *ids("Gid:")?.get(3)?,
+                groups: ids("Groups:")?,
+            })
+        };
+        parse().ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
     /// Runs `work` with these effective IDs and without capabilities. Other threads are not affected.
     ///
     /// The real and saved IDs stay root's, so the user can neither signal nor trace the thread. `work` must not start a
