@@ -5,6 +5,7 @@
 //! they stand.
 #![allow(unsafe_code)]
 
+pub mod accounts;
 pub mod clock;
 pub mod confine;
 pub mod epoll;

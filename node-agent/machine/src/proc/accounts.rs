@@ -1,10 +1,12 @@
 //! The users and groups of this machine.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use migration::sys::accounts::login_groups;
 
 /// The user's name, or the number if it has none here.
 #[must_use]
@@ -66,19 +68,19 @@ pub fn groups_here(uid: u32, gids: &[u32]) -> Vec<u32> {
     gids.iter().copied().filter(|gid| may_have(uid, *gid, &passwd, &groups)).collect()
 }
 
-/// Returns the groups that a user has after logging in.
+/// Returns the groups that a user has after logging in, also those from LDAP or another source of nsswitch.conf(5). It may wait
+/// for a directory server, so an event loop must not call it.
 #[must_use]
 pub fn groups_of(uid: u32) -> Vec<u32> {
-    let Some(user) = account(|fields| fields.len() == 7 && fields[2].parse() == Ok(uid)) else {
-        return Vec::new();
-    };
-    let groups = fs::read_to_string("/etc/group").unwrap_or_default();
-    let others = groups.lines().filter_map(|line| {
-        let mut fields = line.split(':');
-        let gid = fields.nth(2)?;
-        fields.next()?.split(',').any(|member| member == user[0]).then_some(gid)
-    });
-    std::iter::once(&*user[3]).chain(others).filter_map(|gid| gid.parse().ok()).collect()
+    static KNOWN: Mutex<BTreeMap<u32, (Instant, Vec<u32>)>> = Mutex::new(BTreeMap::new());
+    let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    known().retain(|_, (read_at, _)| read_at.elapsed() < PASSWD_KEPT);
+    if let Some((_, groups)) = known().get(&uid) {
+        return groups.clone();
+    }
+    let groups = login_groups(uid).unwrap_or_default();
+    known().insert(uid, (Instant::now(), groups.clone()));
+    groups
 }
 
 fn may_have(uid: u32, gid: u32, passwd: &str, groups: &str) -> bool {
@@ -121,6 +123,18 @@ mod tests {
         assert!(is_in(1000, groups) && is_in(1001, groups));
         assert!(!is_in(0, groups) && !is_in(1002, groups) && !is_in(1000, "root:x:0:ana\n"));
         assert!(!is_in(1000, "homing:x:990\n") && !is_in(1000, "homing-admins:x:990:ana\n"));
+    }
+
+    #[test]
+    fn a_user_has_the_groups_that_id_reports() {
+        for uid in user_names().into_keys().chain([4_200_001]) {
+            let id = std::process::Command::new("id").args(["-G", &uid.to_string()]).output().unwrap();
+            let id = String::from_utf8(id.stdout).unwrap();
+            let mut expected: Vec<u32> = id.split_whitespace().map(|gid| gid.parse().unwrap()).collect();
+            let mut groups = groups_of(uid);
+            [&mut expected, &mut groups].into_iter().for_each(|groups| groups.sort_unstable());
+            assert_eq!(groups, expected, "{uid}");
+        }
     }
 
     #[test]
