@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, makedev, statx};
 use rustix::io::Errno;
 use rustix::net::{
     self, AddressFamily, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags,
@@ -105,6 +105,20 @@ fn is_ready(end: impl AsFd, events: PollFlags) -> bool {
 /// Holds on to a file, whatever becomes of its name.
 pub(crate) fn locate(path: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
+}
+
+/// The fields of `stat` that the relay uses.
+pub(crate) struct Attributes {
+    /// Device and inode.
+    pub(crate) id: (u64, u64),
+    pub(crate) uid: u32,
+}
+
+/// Returns what the kernel has cached, since `fstat` would wait for the server of a FUSE or network file system.
+pub(crate) fn attributes(file: impl AsFd) -> io::Result<Attributes> {
+    let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+    let file = statx(file, "", cached, StatxFlags::INO | StatxFlags::UID)?;
+    Ok(Attributes { id: (makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino), uid: file.stx_uid })
 }
 
 /// A path that leads to what a descriptor holds.

@@ -122,8 +122,7 @@ impl Worker {
     /// Waits while the server's backlog is full. The kernel has no event for the end of that, so the first connection in
     /// the server's queue polls.
     pub(crate) async fn connect(&self, socket: &OwnedFd, file: &OwnedFd) -> io::Result<()> {
-        let server = rustix::fs::fstat(file)?;
-        let queue = self.queue((server.st_dev, server.st_ino));
+        let queue = self.queue(unix::attributes(file)?.id);
         let _first = queue.lock().await;
         let mut pause = Duration::from_millis(1);
         loop {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use machine::proc::unix_ms;
@@ -22,13 +22,15 @@ use crate::control::Member;
 use crate::names::{Listing, PORTS_MAX};
 use crate::relay::Settings;
 use crate::users::Trust;
+use inspector::Inspector;
 
 pub(crate) mod directory;
+pub(crate) mod inspector;
 mod mounts;
 mod quota;
 mod scan;
 mod supervisor;
-pub(crate) mod tree;
+mod tree;
 
 pub use mounts::{NO_MOUNTS_VARIABLE, unmount_all};
 pub use quota::{Excess, check_limits};
@@ -39,6 +41,7 @@ pub struct Registrar {
     root: PathBuf,
     own: watch::Sender<Listing>,
     others: watch::Sender<Others>,
+    inspector: Arc<Mutex<Inspector>>,
 }
 
 /// What the agent knows.
@@ -70,7 +73,7 @@ impl Registrar {
     pub fn new(root: PathBuf, node: &str) -> io::Result<Registrar> {
         directory::prepare(&root, node)?;
         let own = watch::Sender::new(Listing { edition: (unix_ms(), 0), ..Listing::default() });
-        Ok(Registrar { root, own, others: watch::Sender::default() })
+        Ok(Registrar { root, own, others: watch::Sender::default(), inspector: Arc::default() })
     }
 
     /// Does its work for good. `listings` gets what the other nodes are to hear, `notices` what the users are to.
@@ -153,7 +156,10 @@ impl Registrar {
             let began = Instant::now();
             last_seen.retain(|_, at| at.elapsed() < EXCESS_REMEMBERED);
             for excess in self.scan(top.clone(), watcher.clone()).await {
-                let text = format!("some ports are missing on other nodes: {excess}; remove unused ones");
+                let text = match excess {
+                    Excess::Stalled(_) => excess.to_string(),
+                    _ => format!("some ports are missing on other nodes: {excess}; remove unused ones"),
+                };
                 if last_seen.contains_key(&excess) || notices.try_send(text.as_str().into()).is_ok() {
                     last_seen.insert(excess, began);
                 }
@@ -166,9 +172,11 @@ impl Registrar {
     /// Updates the listing, and returns the limits that were exceeded.
     async fn scan(&self, top: PathBuf, watcher: Option<Arc<AsyncFd<OwnedFd>>>) -> BTreeSet<Excess> {
         let listed = self.own.borrow().ports.clone();
-        // A link may lead to a file system that does not answer.
-        let scanned =
-            spawn_blocking(move || scan::scan(&top, watcher.as_deref().map(AsyncFd::get_ref), &listed));
+        let inspector = Arc::clone(&self.inspector);
+        let scanned = spawn_blocking(move || {
+            let mut inspector = inspector.lock().unwrap_or_else(PoisonError::into_inner);
+            scan::scan(&top, watcher.as_deref().map(AsyncFd::get_ref), &listed, &mut inspector)
+        });
         let Ok(scan::Scan { ports, excesses }) = scanned.await else { return BTreeSet::new() };
         self.revise(|listing| listing.ports = ports);
         excesses

@@ -30,6 +30,8 @@ pub enum Excess {
     Files(Name),
     /// The node has too many ports, and this user is among those who have the most.
     Node(u32),
+    /// Following the links of this user takes too long.
+    Stalled(u32),
 }
 
 impl fmt::Display for Excess {
@@ -44,6 +46,11 @@ impl fmt::Display for Excess {
             Excess::Node(uid) => write!(
                 f,
                 "the node's limit of {PORTS_MAX} ports is reached, and {} is among those who have the most",
+                proc::user_name(*uid)
+            ),
+            Excess::Stalled(uid) => write!(
+                f,
+                "the ports of {} that are links are not updated: one leads to a file system that does not answer",
                 proc::user_name(*uid)
             ),
         }

@@ -5,14 +5,15 @@ use std::fs;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::Path;
+use std::time::Duration;
 
 use machine::{proc, sockets};
 
 use super::directory::of_user;
+use super::inspector::{Found, Inspector};
 use super::quota::{self, Candidate, Excess};
 use super::tree::{Entry, Tree};
 use crate::names::{Name, Port};
-use crate::unix;
 
 /// The result of one scan.
 #[derive(Default)]
@@ -23,8 +24,13 @@ pub(super) struct Scan {
 }
 
 /// Finds the ports below `top`, and adds its directories to `watcher`. `listed` is the result of the previous scan.
-pub(super) fn scan(top: &Path, watcher: Option<&OwnedFd>, listed: &[Port]) -> Scan {
-    let Ok(mut tree) = Tree::open(top) else { return Scan::default() };
+pub(super) fn scan(
+    top: &Path,
+    watcher: Option<&OwnedFd>,
+    listed: &[Port],
+    inspector: &mut Inspector,
+) -> Scan {
+    let Ok(tree) = Tree::open(top) else { return Scan::default() };
     let mut by_directory: BTreeMap<Name, BTreeSet<&Name>> =
         tree.top_level(watcher).into_iter().map(|name| (name, BTreeSet::new())).collect();
     for port in listed {
@@ -36,9 +42,10 @@ pub(super) fn scan(top: &Path, watcher: Option<&OwnedFd>, listed: &[Port]) -> Sc
     }
     excesses.extend(quota::limit_node(&mut candidates).into_iter().map(Excess::Node));
     let mut backlogs = None;
-    let mut ports: Vec<Port> =
-        candidates.into_iter().filter_map(|found| inspect(&mut tree, found.name, &mut backlogs)).collect();
-    ports.sort_by(|one, other| one.name.cmp(&other.name));
+    let found =
+        inspector.inspect(top, candidates.into_iter().map(|found| found.name).collect(), LINK_PATIENCE);
+    let ports: Vec<Port> = found.into_iter().map(|(name, found)| port(name, found, &mut backlogs)).collect();
+    excesses.extend(inspector.stalled().map(Excess::Stalled));
     update_mailboxes(top, &tree, by_directory.keys(), &ports);
     Scan { ports, excesses }
 }
@@ -79,26 +86,12 @@ fn candidates_at(
 }
 
 /// `backlogs` are the files at which connections wait; the kernel is asked when the first port is found.
-fn inspect(tree: &mut Tree, name: Name, backlogs: &mut Option<Vec<sockets::File>>) -> Option<Port> {
-    let mut file = tree.port(&name)?;
-    let mut kind = unix::probe(&file.path());
-    // A server that has just renamed a new socket over its old one is not dead.
-    for _ in 0..REPLACEMENTS_MAX {
-        if kind.is_some() {
-            break;
-        }
-        let current = tree.port(&name)?;
-        if current.is_same_file(&file) {
-            break;
-        }
-        (kind, file) = (unix::probe(&current.path()), current);
-    }
+fn port(name: Name, Found { kind, file }: Found, backlogs: &mut Option<Vec<sockets::File>>) -> Port {
     let backlogs = backlogs.get_or_insert_with(|| {
         let busy = sockets::all().into_iter().filter(|socket| socket.backlog > Some(0));
         busy.filter_map(|socket| socket.file).collect()
     });
-    let file = file.metadata();
-    Some(Port {
+    Port {
         name,
         kind,
         inode: file.ino(),
@@ -106,7 +99,7 @@ fn inspect(tree: &mut Tree, name: Name, backlogs: &mut Option<Vec<sockets::File>
         gid: file.gid(),
         mode: file.mode() & (0o777 | libc::S_IFIFO),
         is_busy: backlogs.contains(&sockets::File::new(file.dev(), file.ino())),
-    })
+    }
 }
 
 /// Keeps a link `PID` to `USER/PID` for as long as that is a port and the process is the user's.
@@ -147,5 +140,5 @@ fn number(name: &Name) -> Option<u32> {
     name.path().file_name()?.to_str()?.parse().ok()
 }
 
-/// Bounds the time that a scan spends on a name that changes all the time.
-const REPLACEMENTS_MAX: usize = 3;
+/// How long a scan waits for links. A later result goes into the next scan.
+const LINK_PATIENCE: Duration = Duration::from_millis(100);

@@ -16,7 +16,7 @@ use crate::names::Name;
 use crate::users::User;
 
 /// The directory of this node.
-pub(crate) struct Tree {
+pub(super) struct Tree {
     top: Handle,
     /// The owners of the links that were followed so far.
     users: HashMap<(u32, u32), Credentials>,
@@ -40,13 +40,13 @@ pub(super) struct Walk {
 }
 
 impl Tree {
-    pub(crate) fn open(top: &Path) -> io::Result<Tree> {
+    pub(super) fn open(top: &Path) -> io::Result<Tree> {
         Ok(Tree { top: Handle::trusted(top)?, users: HashMap::new() })
     }
 
     /// Opens the socket or the FIFO that a name stands for. A link counts if it leads to a socket, which its owner can
-    /// reach and owns; root's may lead to any socket.
-    pub(crate) fn port(&mut self, name: &Name) -> Option<Handle> {
+    /// reach and owns; root's may lead to any socket. It waits for the file system that a link leads to.
+    pub(super) fn port(&mut self, name: &Name) -> Option<Handle> {
         let entry = self.top.beneath(name.path()).ok()?;
         let (kind, uid, gid) = (entry.metadata().file_type(), entry.metadata().uid(), entry.metadata().gid());
         if !kind.is_symlink() {
@@ -59,6 +59,13 @@ impl Tree {
         let socket = directory.resolve_as(owner, &entry.link_target().ok()?).ok()?;
         let file = socket.metadata();
         (file.file_type().is_socket() && [0, file.uid()].contains(&uid)).then_some(socket)
+    }
+
+    /// The same, but a link counts as no port.
+    pub(super) fn port_without_link(&self, name: &Name) -> Option<Handle> {
+        let entry = self.top.beneath(name.path()).ok()?;
+        let kind = entry.metadata().file_type();
+        (kind.is_socket() || kind.is_fifo()).then_some(entry)
     }
 
     /// Returns the names directly in this directory, which only root can make.

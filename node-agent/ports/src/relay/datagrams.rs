@@ -188,7 +188,7 @@ async fn locate(mirror: &Mirror, sender: &Sender) -> io::Result<(SocketAddrUnix,
     let path = OsStr::from_bytes(sender.address.strip_suffix(&[0]).unwrap_or(&sender.address));
     let worker = mirror.relay.tickets.worker(&User { groups: Vec::new(), ..sender.user })?;
     let [file] = worker.ask(Errand::Locate(path.into()), &[]).await?;
-    if rustix::fs::fstat(&file)?.st_uid != sender.user.uid {
+    if unix::attributes(&file)?.uid != sender.user.uid {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     Ok((SocketAddrUnix::new(unix::path_of(&file))?, Some(file)))

@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use machine::proc;
@@ -25,7 +26,6 @@ use super::ticket::Ticket;
 use crate::control::{Client, Usage};
 use crate::end::{End, Shape};
 use crate::names::{Kind, Name, Port};
-use crate::registrar::tree::Tree;
 use crate::unix;
 use crate::users::{Party, User};
 use crate::worker::Errand;
@@ -77,14 +77,14 @@ async fn connect(socket: &OwnedFd, path: &Path, name: &Name, ticket: &Ticket) ->
     let mut refused_by = None;
     loop {
         let [file] = ticket.worker.ask(Errand::Locate(path.into()), &[]).await?;
-        let found = fstat(&file)?;
-        if let Some(former) = refused_by.as_ref().map(fstat).transpose()?
-            && (former.st_dev, former.st_ino) == (found.st_dev, found.st_ino)
+        let found = unix::attributes(&file)?;
+        if let Some(former) = refused_by.as_ref().map(unix::attributes).transpose()?
+            && former.id == found.id
         {
             return Err(rustix::io::Errno::CONNREFUSED.into());
         }
         // Not every socket that a link leads to is a port.
-        await_listing(&ticket.relay, name, |port| port.uid == found.st_uid).await?;
+        await_listing(&ticket.relay, name, |port| port.uid == found.uid).await?;
         match ticket.worker.connect(socket, &file).await {
             // The server may have renamed a new socket over this one since it was looked up.
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => refused_by = Some(file),
@@ -133,13 +133,14 @@ fn name_client(socket: &OwnedFd, client: Party, line: &Line, ticket: &mut Ticket
 
 /// Reads the descriptors of all processes, so it is done only for somebody who looks, and for one at a time.
 pub(super) async fn usage(relay: &Relay) -> HashMap<Name, Usage> {
-    let _alone = relay.looking.lock().await;
+    let mut inspector = Arc::clone(&relay.looking).lock_owned().await;
     let (node, names) = (relay.settings.node_name.clone(), relay.nodes.own_names(relay.settings.node_id));
     let rate = |name: Name| (relay.tickets.traffic(format!("{node}/{name}")).messages_per_s.get(), name);
     let rates: Vec<_> = names.into_iter().map(rate).collect();
     let (top, afar) = (relay.settings.root.join(&node), relay.tickets.clients());
     let look = move || {
-        let Ok(mut tree) = Tree::open(&top) else { return HashMap::new() };
+        let found =
+            inspector.inspect(&top, rates.iter().map(|(_, name)| name.clone()).collect(), LINK_PATIENCE);
         let (sockets, holders) = (sockets::all(), holders(&node));
         let holder = |inode: u32| holders.get(&inode.into()).cloned();
         let client = |inode: u32| {
@@ -148,8 +149,8 @@ pub(super) async fn usage(relay: &Relay) -> HashMap<Name, Usage> {
                 .or_else(|| Some(Client { party: holder(inode)?, inode: inode.into(), bytes: None }))
         };
         let one = |(messages_per_s, name): (u64, Name)| {
-            let file = tree.port(&name)?;
-            let file = sockets::File::new(file.metadata().dev(), file.metadata().ino());
+            let file = &found.get(&name)?.file;
+            let file = sockets::File::new(file.dev(), file.ino());
             let ours: Vec<_> = sockets.iter().filter(|socket| socket.file == Some(file)).collect();
             let server =
                 ours.iter().max_by_key(|socket| socket.backlog).and_then(|socket| holder(socket.inode));
@@ -186,5 +187,6 @@ fn holders(node: &str) -> HashMap<u64, Party> {
     holders
 }
 
+const LINK_PATIENCE: Duration = Duration::from_millis(500);
 const LISTED_WITHIN: Duration = Duration::from_secs(2);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);

@@ -17,6 +17,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use machine::alert::Alert;
@@ -36,6 +37,7 @@ use transport::text::Text;
 use crate::control;
 use crate::end::{End, EndId};
 use crate::names::OF_THE_NODE;
+use crate::registrar::inspector::Inspector;
 use crate::users::Trust;
 use junction::Junction;
 
@@ -99,7 +101,7 @@ struct Relay {
     /// Shortcuts that were offered and not taken yet.
     offers: RefCell<HashMap<protocol::Token, oneshot::Sender<link::Stream>>>,
     /// Held while the usage of the ports is found out.
-    looking: Mutex<()>,
+    looking: Arc<Mutex<Inspector>>,
     /// This machine has left its cluster, and is another node.
     dismissed: Notify,
     /// What was noted lately, and when.
@@ -154,7 +156,7 @@ async fn serve(settings: Settings) -> io::Result<()> {
         ends: RefCell::default(),
         borrowed: RefCell::default(),
         offers: RefCell::default(),
-        looking: Mutex::new(()),
+        looking: Arc::default(),
         dismissed: Notify::new(),
         noted: RefCell::default(),
         alert,

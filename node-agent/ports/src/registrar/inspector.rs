@@ -1,0 +1,146 @@
+//! Finds out what names stand for, without waiting for the file systems that links lead to.
+//!
+//! Each user's links are followed on a thread of that user. While it is late, that user's links keep their former state, and no
+//! further thread is started.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use machine::user_files::Handle;
+
+use super::tree::Tree;
+use crate::names::{Kind, Name};
+use crate::unix;
+
+/// The socket or the FIFO behind a name.
+#[derive(Clone, Debug)]
+pub(crate) struct Found {
+    /// `None` if no server is there.
+    pub(crate) kind: Option<Kind>,
+    pub(crate) file: Metadata,
+}
+
+/// Keeps the results for links from one inspection to the next.
+#[derive(Debug, Default)]
+pub(crate) struct Inspector {
+    users: HashMap<u32, Links>,
+    has_run: bool,
+}
+
+#[derive(Debug, Default)]
+struct Links {
+    /// The result of the last thread that has ended.
+    found: HashMap<Name, Found>,
+    /// The thread that has not ended, with its start.
+    running: Option<(Receiver<HashMap<Name, Found>>, Instant)>,
+}
+
+impl Inspector {
+    /// Returns those of the names below `top` that are ports. Waits at most `patience` for links; the first time, when there is no
+    /// former state, [`STALLED_AFTER`].
+    pub(crate) fn inspect(
+        &mut self,
+        top: &Path,
+        names: Vec<Name>,
+        patience: Duration,
+    ) -> BTreeMap<Name, Found> {
+        let Ok(tree) = Tree::open(top) else { return BTreeMap::new() };
+        let (mut ports, mut links) = (BTreeMap::new(), HashMap::<u32, Vec<Name>>::new());
+        for name in names {
+            if let Some(found) = probe(|| tree.port_without_link(&name)) {
+                ports.insert(name, found);
+            } else if let Some(uid) = user_of_link(&tree, &name) {
+                links.entry(uid).or_default().push(name);
+            }
+        }
+        self.users.values_mut().for_each(|user| user.collect(Instant::now()));
+        self.users.retain(|uid, user| links.contains_key(uid) || user.running.is_some());
+        let started: Vec<u32> = (links.iter())
+            .filter(|(uid, names)| self.users.entry(**uid).or_default().start(top, names))
+            .map(|(uid, _)| *uid)
+            .collect();
+        let has_run = std::mem::replace(&mut self.has_run, true);
+        let deadline = Instant::now() + if has_run { patience } else { STALLED_AFTER };
+        for (uid, names) in links {
+            let user = self.users.entry(uid).or_default();
+            if started.contains(&uid) {
+                user.collect(deadline);
+            }
+            ports.extend(
+                names
+                    .into_iter()
+                    .filter_map(|name| user.found.get(&name).cloned().map(|found| (name, found))),
+            );
+        }
+        ports
+    }
+
+    /// Returns the users who have a link that has not answered for a while.
+    pub(super) fn stalled(&self) -> impl Iterator<Item = u32> {
+        let is_stalled =
+            |user: &Links| user.running.as_ref().is_some_and(|(_, start)| start.elapsed() >= STALLED_AFTER);
+        self.users.iter().filter(move |(_, user)| is_stalled(user)).map(|(uid, _)| *uid)
+    }
+}
+
+impl Links {
+    /// Returns false if the former thread still runs, or if none can be started.
+    fn start(&mut self, top: &Path, names: &[Name]) -> bool {
+        if self.running.is_some() {
+            return false;
+        }
+        let ((done, result), top, names) = (mpsc::channel(), top.to_owned(), names.to_vec());
+        // The receiver is gone only when the process ends.
+        let thread =
+            thread::Builder::new().name("links".into()).spawn(move || drop(done.send(follow(&top, names))));
+        self.running = thread.ok().map(|_| (result, Instant::now()));
+        self.running.is_some()
+    }
+
+    fn collect(&mut self, deadline: Instant) {
+        let Some((result, _)) = &self.running else { return };
+        match result.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+            Ok(found) => (self.found, self.running) = (found, None),
+            Err(RecvTimeoutError::Disconnected) => self.running = None,
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+    }
+}
+
+/// The owner of the directory that a link is in, or of the link if that is root. `None` if the name is no link.
+fn user_of_link(tree: &Tree, name: &Name) -> Option<u32> {
+    let link = tree.metadata(name).filter(Metadata::is_symlink)?;
+    Some(Some(tree.metadata(&name.first_component())?.uid()).filter(|uid| *uid != 0).unwrap_or(link.uid()))
+}
+
+fn follow(top: &Path, names: Vec<Name>) -> HashMap<Name, Found> {
+    let Ok(mut tree) = Tree::open(top) else { return HashMap::new() };
+    names.into_iter().filter_map(|name| probe(|| tree.port(&name)).map(|found| (name, found))).collect()
+}
+
+fn probe(mut open: impl FnMut() -> Option<Handle>) -> Option<Found> {
+    let mut file = open()?;
+    let mut kind = unix::probe(&file.path());
+    // A server that has just renamed a new socket over its old one is not dead.
+    for _ in 0..REPLACEMENTS_MAX {
+        if kind.is_some() {
+            break;
+        }
+        let current = open()?;
+        if current.is_same_file(&file) {
+            break;
+        }
+        (kind, file) = (unix::probe(&current.path()), current);
+    }
+    Some(Found { kind, file: file.metadata().clone() })
+}
+
+/// Bounds the time that a scan spends on a name that changes all the time.
+const REPLACEMENTS_MAX: usize = 3;
+
+const STALLED_AFTER: Duration = Duration::from_secs(2);
