@@ -22,24 +22,46 @@ pub struct Received {
     pub address: Vec<u8>,
 }
 
-/// Takes what is there without waiting; with `peeks` it stays there.
+impl Received {
+    /// [Charges](Untrusted::charge) the descriptors to a user.
+    #[must_use]
+    pub fn charge(self, uid: u32) -> Received {
+        Received { descriptors: self.descriptors.into_iter().map(|one| one.charge(uid)).collect(), ..self }
+    }
+}
+
+/// Takes what is there without waiting; with `peeks` it stays there. Descriptors are charged to the sender, if that is known.
 ///
 /// # Errors
 /// The kernel's; `EMSGSIZE` and `EMFILE` if the message or its descriptors came only in part.
 pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peeks: bool) -> io::Result<Received> {
-    match receive_any(socket, buffer, peeks)? {
+    let (mut received, flags) = receive_any(socket, buffer, peeks, CONTROL_BYTES)?;
+    if let Some(sender) = received.sender {
+        received = received.charge(sender.uid);
+    }
+    match (received, flags) {
         (_, flags) if flags & libc::MSG_TRUNC != 0 => Err(io::Error::from_raw_os_error(libc::EMSGSIZE)),
         (_, flags) if flags & libc::MSG_CTRUNC != 0 => Err(io::Error::from_raw_os_error(libc::EMFILE)),
         (received, _) => Ok(received),
     }
 }
 
-/// Like `recv` without waiting, but descriptors that were sent along are closed in the background.
+/// Like `recv` without waiting, but descriptors that were sent along are closed in the background, at the expense of user `uid`.
 ///
 /// # Errors
 /// The kernel's.
-pub fn receive_bytes(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
-    receive_any(socket, buffer, false).map(|(received, _)| received.bytes)
+pub fn receive_bytes(socket: BorrowedFd<'_>, buffer: &mut [u8], uid: u32) -> io::Result<usize> {
+    receive_any(socket, buffer, false, CONTROL_BYTES).map(|(received, _)| received.charge(uid).bytes)
+}
+
+/// Returns the user who has sent the next message to a socket with `SO_PASSCRED`, without receiving its descriptors.
+///
+/// # Errors
+/// The kernel's.
+pub fn peek_sender(socket: BorrowedFd<'_>) -> io::Result<Option<u32>> {
+    // The credentials come first, and leave no room for more.
+    let room = size_of::<libc::cmsghdr>() + size_of::<libc::ucred>();
+    receive_any(socket, &mut [], true, room).map(|(received, _)| received.sender.map(|sender| sender.uid))
 }
 
 /// Also returns the `msg_flags`.
@@ -47,6 +69,7 @@ fn receive_any(
     socket: BorrowedFd<'_>,
     buffer: &mut [u8],
     peeks: bool,
+    control_bytes: usize,
 ) -> io::Result<(Received, libc::c_int)> {
     let mut control = [0u64; CONTROL_BYTES / 8];
     let mut address = [0u8; ADDRESS_BYTES as usize];
@@ -54,7 +77,8 @@ fn receive_any(
     // SAFETY: a plain C structure, for which all zeroes mean that nothing is given.
     let mut message: libc::msghdr = unsafe { mem::zeroed() };
     (message.msg_iov, message.msg_iovlen) = ((&raw mut slice).cast(), 1);
-    (message.msg_control, message.msg_controllen) = (control.as_mut_ptr().cast(), CONTROL_BYTES);
+    (message.msg_control, message.msg_controllen) =
+        (control.as_mut_ptr().cast(), control_bytes.min(CONTROL_BYTES));
     (message.msg_name, message.msg_namelen) = (address.as_mut_ptr().cast(), ADDRESS_BYTES);
     let flags = libc::MSG_DONTWAIT | libc::MSG_CMSG_CLOEXEC | if peeks { libc::MSG_PEEK } else { 0 };
     // SAFETY: every pointer in the header is to a local of the length beside it.

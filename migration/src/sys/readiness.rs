@@ -2,6 +2,7 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -32,6 +33,15 @@ pub fn untrusted(fd: Untrusted, writes: bool) -> io::Result<AsyncFd<Untrusted>> 
     let interest = if writes { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
     // SAFETY: an Untrusted keeps its descriptor open and the same for as long as the AsyncFd owns it.
     unsafe { AsyncFd::register_with_interest(fd, interest) }.map_err(Into::into)
+}
+
+/// Registers, for reading, a descriptor that is closed in the background and that other threads use too.
+///
+/// # Errors
+/// When it cannot be polled.
+pub fn shared(fd: Arc<Untrusted>) -> io::Result<AsyncFd<Arc<Untrusted>>> {
+    // SAFETY: the Arc keeps the descriptor open and the same for as long as the AsyncFd owns it.
+    unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }.map_err(Into::into)
 }
 
 fn register(fd: OwnedFd, interest: Interest) -> io::Result<AsyncFd<OwnedFd>> {

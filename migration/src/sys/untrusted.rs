@@ -4,12 +4,16 @@
 //! or as the server of a FUSE file system. That also holds for a Unix socket, since such files can be queued in it. So these
 //! descriptors are closed on other threads. The kernel ignores `SO_LINGER` in a thread that exits, so the last reference is
 //! given to one that does, and lingering sockets do not pile up threads.
+//!
+//! A close that is [charged](Untrusted::charge) to a user waits for no close of another user. A process that receives descriptors
+//! bounds the threads by [receiving no more](congested_since) from a user who blocks too many.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
-use std::sync::{Mutex, PoisonError, mpsc};
-use std::time::Duration;
-use std::{mem, thread};
+use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use rustix::net::sockopt::socket_type;
 
@@ -21,19 +25,27 @@ pub struct Untrusted {
     /// `None` only while this is consumed.
     descriptor: Option<OwnedFd>,
     closes_in_place: bool,
+    user: Option<u32>,
 }
 
 impl Untrusted {
     /// Wraps a descriptor that a user has sent, or a socket to which a user can send descriptors.
     #[must_use]
     pub fn new(descriptor: OwnedFd) -> Untrusted {
-        Untrusted { descriptor: Some(descriptor), closes_in_place: false }
+        Untrusted { descriptor: Some(descriptor), closes_in_place: false, user: None }
     }
 
     /// Wraps a descriptor that is closed like any other, for code that handles both kinds.
     #[must_use]
     pub fn harmless(descriptor: OwnedFd) -> Untrusted {
-        Untrusted { descriptor: Some(descriptor), closes_in_place: true }
+        Untrusted { descriptor: Some(descriptor), closes_in_place: true, user: None }
+    }
+
+    /// Names the user who can make the close block.
+    #[must_use]
+    pub fn charge(mut self, uid: u32) -> Untrusted {
+        self.user = Some(uid);
+        self
     }
 
     /// Returns the descriptor; closing it is the caller's concern from now on.
@@ -66,40 +78,79 @@ impl AsRawFd for Untrusted {
 impl Drop for Untrusted {
     fn drop(&mut self) {
         match self.descriptor.take().filter(|_| !self.closes_in_place) {
-            Some(socket) if socket_type(&socket).is_ok() => close_socket(socket),
-            Some(file) => close_file(file),
+            Some(socket) if socket_type(&socket).is_ok() => close_socket(socket, self.user),
+            Some(file) => close_file(file, self.user),
             None => {}
         }
     }
 }
 
-/// Every close of a file may block, not only the last, so each gets a thread. Beyond [`FILE_THREADS_MAX`], or if no thread can be
-/// started, the file waits for the next one that is free.
-fn close_file(file: OwnedFd) {
-    /// The files that wait, and the number of threads.
-    static CLOSING: Mutex<(Vec<OwnedFd>, usize)> = Mutex::new((Vec::new(), 0));
-    let closing = || CLOSING.lock().unwrap_or_else(PoisonError::into_inner);
-    let next = move || {
-        let (files, threads) = &mut *closing();
-        *threads -= usize::from(files.is_empty());
-        files.pop()
-    };
-    let (files, threads) = &mut *closing();
-    files.push(file);
-    if *threads < FILE_THREADS_MAX && in_background(move || std::iter::from_fn(next).for_each(drop)).is_ok() {
-        *threads += 1;
+/// Returns since when [`CONGESTED_THREADS`] or more closes of a user's files have been under way, if they are now.
+#[must_use]
+pub fn congested_since(uid: u32) -> Option<Instant> {
+    closing().get(&Some(uid))?.congested_since
+}
+
+/// Returns whether [`congested_since`] has a value for any user.
+#[must_use]
+pub fn is_any_congested() -> bool {
+    closing().values().any(|closing| closing.congested_since.is_some())
+}
+
+/// The files of one user that are being closed.
+#[derive(Default)]
+struct Closing {
+    waiting: Vec<OwnedFd>,
+    threads: usize,
+    congested_since: Option<Instant>,
+}
+
+impl Closing {
+    fn set_threads(&mut self, threads: usize) {
+        self.threads = threads;
+        let since = self.congested_since;
+        self.congested_since = (threads >= CONGESTED_THREADS).then(|| since.unwrap_or_else(Instant::now));
     }
 }
 
-/// Sockets are closed in batches, so that the threads keep up with any rate of connections.
-fn close_socket(socket: OwnedFd) {
-    static PENDING: Mutex<Vec<OwnedFd>> = Mutex::new(Vec::new());
+fn closing() -> MutexGuard<'static, BTreeMap<Option<u32>, Closing>> {
+    static CLOSING: Mutex<BTreeMap<Option<u32>, Closing>> = Mutex::new(BTreeMap::new());
+    CLOSING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Every close of a file may block, not only the last, so each gets a thread. Beyond [`FILE_THREADS_MAX`], or if no thread can be
+/// started, the file waits for the next one of its user that is free.
+fn close_file(file: OwnedFd, user: Option<u32>) {
+    let next = move || {
+        let mut all = closing();
+        let own = all.get_mut(&user)?;
+        let file = own.waiting.pop();
+        own.set_threads(own.threads - usize::from(file.is_none()));
+        if own.threads == 0 {
+            all.remove(&user);
+        }
+        file
+    };
+    let mut all = closing();
+    let own = all.entry(user).or_default();
+    own.waiting.push(file);
+    if own.threads < FILE_THREADS_MAX
+        && in_background(move || std::iter::from_fn(next).for_each(drop)).is_ok()
+    {
+        own.set_threads(own.threads + 1);
+    }
+}
+
+/// Each user's sockets are closed in batches, so that the threads keep up with any rate of connections.
+fn close_socket(socket: OwnedFd, user: Option<u32>) {
+    static PENDING: Mutex<BTreeMap<Option<u32>, Vec<OwnedFd>>> = Mutex::new(BTreeMap::new());
     let pending = || PENDING.lock().unwrap_or_else(PoisonError::into_inner);
-    let take = move || mem::take(&mut *pending());
+    let take = move || pending().remove(&user).unwrap_or_default();
     let is_first = {
         let mut pending = pending();
-        pending.push(socket);
-        pending.len() == 1
+        let batch = pending.entry(user).or_default();
+        batch.push(socket);
+        batch.len() == 1
     };
     if is_first && in_background(move || close_by_exit(take())).is_err() {
         drop(take());
@@ -140,8 +191,11 @@ fn in_background(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
 /// Unsharing the table closes copies of other descriptors, which may block.
 const COPYING_MAX: Duration = Duration::from_secs(1);
 
-/// These are root's threads, so no limit of the user who blocks them applies.
+/// For each user. These are root's threads, so no limit of the user who blocks them applies.
 const FILE_THREADS_MAX: usize = 1024;
+
+/// The number of closes from which a user counts as congested. A few more messages of 253 descriptors still get threads.
+pub const CONGESTED_THREADS: usize = 256;
 
 const STACK_BYTES: usize = 128 << 10;
 

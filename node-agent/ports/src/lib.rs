@@ -8,6 +8,7 @@
 //! The [servers] behind `homing port serve`, `queue`, `share` and `open` are programs like any other.
 #![forbid(unsafe_code)]
 
+mod blocking;
 pub mod control;
 mod end;
 pub mod names;

@@ -42,7 +42,7 @@ pub(crate) fn bound(kind: Kind, path: &Path) -> io::Result<OwnedFd> {
 /// Sends with rights, in the name of `sender`, and to an address if the socket has no peer.
 pub(crate) fn send(
     socket: impl AsFd,
-    (bytes, rights): (&[u8], &[OwnedFd]),
+    (bytes, rights): (&[u8], &[impl AsFd]),
     sender: Option<UCred>,
     to: Option<&SocketAddrUnix>,
 ) -> Result<usize, Errno> {

@@ -3,7 +3,9 @@
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 
+use bytes::Bytes;
 use migration::sys::messages::peek_from;
 use migration::sys::readiness;
 use migration::sys::untrusted::Untrusted;
@@ -11,14 +13,18 @@ use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_passcred;
 use rustix::net::{Shutdown, UCred};
 use tokio::io::unix::AsyncFd;
+use tokio::sync::Mutex;
+use tokio::task::JoinHandle;
 
 use crate::names::Kind;
 use crate::unix;
 
 mod object;
+mod pipe;
 mod read;
 
 pub(crate) use object::{Object, Shape, identify};
+pub(crate) use pipe::open_pipe;
 pub(crate) use read::{Read, with_buffer};
 
 /// Its inode, which the two ends of a pipe share.
@@ -27,8 +33,14 @@ pub(crate) type EndId = (u64, Shape);
 /// Dropped without [`End::release`], it resets the connection.
 pub(crate) struct End {
     /// Watched for reading alone: each read of the program would wake the relay otherwise.
-    descriptor: AsyncFd<Untrusted>,
+    descriptor: AsyncFd<Arc<Untrusted>>,
     shape: Shape,
+    /// The user of the program on this node, who bears the cost of calls that block.
+    uid: u32,
+    /// A program has sent the descriptor, and may have kept a copy.
+    is_passed: bool,
+    /// The read of a pipe whose result was not taken yet.
+    reading: Mutex<Option<JoinHandle<Result<Bytes, Errno>>>>,
     pub(crate) id: EndId,
     /// Bytes of the read whose last byte, or whose message, is left unread.
     held: Cell<Option<usize>>,
@@ -49,22 +61,30 @@ pub(crate) enum Ending {
 }
 
 impl End {
-    /// A pipe must not wait; a socket may.
-    pub(crate) fn new(descriptor: OwnedFd, shape: Shape) -> io::Result<End> {
-        let descriptor = match shape {
-            Shape::Socket(_) => Untrusted::new(descriptor),
-            // The relay has opened it, and it carries no descriptors.
-            Shape::PipeReader | Shape::PipeWriter => Untrusted::harmless(descriptor),
-        };
+    /// A pipe must have `O_NONBLOCK`; a socket need not. `uid` is the user of the program at the other end.
+    pub(crate) fn new(descriptor: OwnedFd, shape: Shape, uid: u32) -> io::Result<End> {
+        End::of(Untrusted::new(descriptor), shape, uid, false)
+    }
+
+    /// For a descriptor that a program of user `uid` has sent.
+    pub(crate) fn passed(descriptor: Untrusted, shape: Shape, uid: u32) -> io::Result<End> {
+        End::of(descriptor, shape, uid, true)
+    }
+
+    fn of(descriptor: Untrusted, shape: Shape, uid: u32, is_passed: bool) -> io::Result<End> {
+        let descriptor = descriptor.charge(uid);
         if let Shape::Socket(kind) = shape {
             peek_from(descriptor.as_fd(), 0)?;
             // Only credentials tell an empty message from the end.
             set_socket_passcred(&descriptor, kind == Kind::Seqpacket)?;
         }
         Ok(End {
-            id: (rustix::fs::fstat(&descriptor)?.st_ino, shape),
-            descriptor: readiness::untrusted(descriptor, false)?,
+            id: (unix::attributes(&descriptor)?.id.1, shape),
+            descriptor: readiness::shared(Arc::new(descriptor))?,
             shape,
+            uid,
+            is_passed,
+            reading: Mutex::new(None),
             held: Cell::new(None),
             too_long_to_hold: Cell::new(usize::MAX),
             ahead: RefCell::new(None),
@@ -76,14 +96,14 @@ impl End {
     pub(crate) async fn write(
         &self,
         mut bytes: &[u8],
-        mut rights: Vec<OwnedFd>,
+        mut rights: Vec<Untrusted>,
         sender: Option<UCred>,
     ) -> io::Result<bool> {
         let mut watch = None;
         loop {
             let written = match self.shape {
                 Shape::Socket(_) => unix::send(&self.descriptor, (bytes, &rights), sender, None),
-                _ => rustix::io::write(&self.descriptor, bytes),
+                _ => self.write_pipe(bytes).await?,
             };
             match written {
                 Ok(count) if count == bytes.len() => return Ok(true),

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use transport::frame::TAIL_BYTES_MAX;
 
 use super::{End, Object, Shape, identify};
+use crate::blocking;
 use crate::names::Kind;
 
 pub(crate) enum Read {
@@ -30,7 +31,7 @@ impl End {
     /// Cancel-safe.
     pub(crate) async fn read(&self) -> io::Result<Read> {
         loop {
-            if let Some(read) = self.try_read()? {
+            if let Some(read) = self.read_now().await? {
                 return Ok(read);
             }
             if let Some(bytes) = self.held.get().filter(|bytes| *bytes > HARMLESS_BYTES)
@@ -45,17 +46,25 @@ impl End {
         }
     }
 
-    /// `None` if nothing is there. What cannot be relayed is an error and stays unread.
+    /// `None` if nothing is there. Cancel-safe.
+    pub(crate) async fn read_now(&self) -> io::Result<Option<Read>> {
+        match self.shape {
+            Shape::PipeWriter => Ok(Some(Read::Over)),
+            Shape::PipeReader => self.read_pipe().await,
+            Shape::Socket(_) => {
+                blocking::await_closes(self.uid).await?;
+                self.try_read()
+            }
+        }
+    }
+
+    /// Reads a socket; `None` if nothing is there. What cannot be relayed is an error and stays unread.
     pub(crate) fn try_read(&self) -> io::Result<Option<Read>> {
         if let Some(ahead) = self.ahead.take() {
             return Ok(Some(ahead));
         }
         let read = with_buffer(|buffer| match self.shape {
-            Shape::PipeWriter => Ok(Read::Over),
-            Shape::PipeReader => match rustix::io::read(&self.descriptor, &mut buffer[..PIECE_BYTES])? {
-                0 => Ok(Read::Over),
-                count => Ok(Read::Message(Bytes::copy_from_slice(&buffer[..count]), Vec::new())),
-            },
+            Shape::PipeReader | Shape::PipeWriter => Err(rustix::io::Errno::NOTSOCK.into()),
             Shape::Socket(Kind::Stream) => self.read_bytes(&mut buffer[..PIECE_BYTES]),
             Shape::Socket(kind) => self.read_message(kind, buffer),
         });
@@ -97,7 +106,8 @@ impl End {
         self.release()?;
         let searched = count.min(SEARCHED_BYTES_MAX);
         for at in 0..searched {
-            let rights = identify(receive(self.descriptor.as_fd(), &mut [0], false)?.descriptors)?;
+            let rights =
+                identify(receive(self.descriptor.as_fd(), &mut [0], false)?.charge(self.uid).descriptors)?;
             if !rights.is_empty() {
                 self.take_all_but_one(count - at - 1, buffer)?;
                 let with_rights = Read::Message(bytes.split_off(at), rights);
@@ -133,7 +143,7 @@ impl End {
         loop {
             match receive(self.descriptor.as_fd(), buffer, true) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => self.was_reset.set(true),
-                peeked => return peeked,
+                peeked => return peeked.map(|peeked| peeked.charge(self.uid)),
             }
         }
     }
@@ -142,7 +152,7 @@ impl End {
     fn take(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             // A program that has kept a copy of the socket can put other messages, with descriptors, in its place.
-            match receive_bytes(self.descriptor.as_fd(), buffer) {
+            match receive_bytes(self.descriptor.as_fd(), buffer, self.uid) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => self.was_reset.set(true),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     return Err(io::Error::other("a program reads a socket that it has given away"));
@@ -160,7 +170,7 @@ pub(crate) fn with_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
 }
 
 /// Of a stream in one frame.
-const PIECE_BYTES: usize = 128 << 10;
+pub(super) const PIECE_BYTES: usize = 128 << 10;
 
 /// That are read one by one before other connections have their turn.
 const SEARCHED_BYTES_MAX: usize = 4096;

@@ -13,6 +13,7 @@ use ipc_home::ways::protocol::{Descriptor, Word};
 use ipc_home::ways::talk;
 use machine::proc;
 use machine::sockets::{self, Open};
+use migration::sys::untrusted::congested_since;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{spawn_blocking, spawn_local};
@@ -206,6 +207,7 @@ impl Junction {
             Ok(true)
         };
         self.is_alone()
+            && congested_since(self.ticket.local_uid).is_none()
             && send().unwrap_or_else(|error| {
                 self.ticket.complain(&error);
                 self.outlet.end(Ending::Reset);

@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use machine::{proc, sockets};
-use migration::sys::messages::{Received, receive};
-use migration::sys::untrusted::Untrusted;
+use migration::sys::messages::{Received, peek_sender, receive};
+use migration::sys::untrusted::{Untrusted, congested_since, is_any_congested};
 use rustix::io::Errno;
-use rustix::net::SocketAddrUnix;
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
+use rustix::net::{RecvFlags, SocketAddrUnix, recv};
 use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
 
@@ -27,9 +28,9 @@ use super::ticket::Ticket;
 use super::{export, import};
 use crate::end::{Ending, identify, with_buffer};
 use crate::names::Kind;
-use crate::unix;
 use crate::users::{Party, User};
 use crate::worker::Errand;
+use crate::{blocking, unix};
 
 /// Sockets without an address are one sender, so what a user's programs send one after the other stays in order.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -52,14 +53,8 @@ pub(super) async fn serve(mirror: &Rc<Mirror>) {
     // Replies count towards this one buffer until their clients read them. Without the privilege it keeps its size.
     let _ = set_socket_send_buffer_size_force(&mirror.socket, UNREAD_REPLY_BYTES);
     let mut sessions = Sessions::default();
-    let read = |socket: &Untrusted| {
-        with_buffer(|buffer| {
-            receive(socket.as_fd(), buffer, false)
-                .map(|received| (Bytes::copy_from_slice(&buffer[..received.bytes]), received))
-        })
-    };
     loop {
-        let sent = match timeout(IDLE_MAX, mirror.socket.async_io(Interest::READABLE, read)).await {
+        let sent = match timeout(IDLE_MAX, next(&mirror.socket)).await {
             Ok(Ok((bytes, received))) => sessions.send(mirror, bytes, received).await,
             Ok(Err(error)) => Err(error),
             Err(_) => {
@@ -70,6 +65,33 @@ pub(super) async fn serve(mirror: &Rc<Mirror>) {
         sent.unwrap_or_else(|error| {
             mirror.relay.note(format!("a datagram to port {} is lost: {error}", mirror.name))
         });
+    }
+}
+
+/// Receives the next datagram. One from a user who blocks too many closes is discarded without receiving its descriptors.
+async fn next(socket: &AsyncFd<Untrusted>) -> io::Result<(Bytes, Received)> {
+    let read = |socket: &Untrusted| {
+        if is_any_congested()
+            && let Some(uid) = peek_sender(socket.as_fd())?.filter(|uid| congested_since(*uid).is_some())
+        {
+            return Ok(Err(uid));
+        }
+        with_buffer(|buffer| {
+            let received = receive(socket.as_fd(), buffer, false)?;
+            Ok(Ok((Bytes::copy_from_slice(&buffer[..received.bytes]), received)))
+        })
+    };
+    loop {
+        let uid = match socket.async_io(Interest::READABLE, read).await? {
+            Ok(datagram) => return Ok(datagram),
+            Err(congested) => congested,
+        };
+        if let Err(error) = blocking::await_closes(uid).await {
+            // Dropping the last reference to a file can block too.
+            let socket = Untrusted::new(socket.get_ref().try_clone()?).charge(uid);
+            blocking::run(uid, move || Ok(recv(&socket, &mut [0], RecvFlags::DONTWAIT)?)).await?;
+            return Err(error);
+        }
     }
 }
 

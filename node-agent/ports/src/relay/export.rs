@@ -8,10 +8,9 @@ use bytes::Bytes;
 use machine::sockets;
 use migration::sys::readiness;
 use migration::sys::untrusted::Untrusted;
-use rustix::fs::{Mode, OFlags, fstat};
 use rustix::net::{SocketFlags, accept_with};
 use tokio::io::unix::AsyncFd;
-use tokio::task::{spawn_blocking, spawn_local};
+use tokio::task::spawn_local;
 
 use super::junction::{Junction, Role};
 use super::line::{Heard, Line};
@@ -21,8 +20,8 @@ use super::splice;
 use super::ticket::Ticket;
 use crate::end::{End, Ending, Object, Shape};
 use crate::names::Kind;
-use crate::unix;
 use crate::users::Party;
+use crate::{blocking, unix};
 
 pub(super) fn all(
     rights: Vec<(Object, Untrusted)>,
@@ -49,7 +48,7 @@ pub(super) fn all(
 }
 
 fn end(descriptor: Untrusted, shape: Shape, ticket: Ticket, may_circle: bool) -> io::Result<Departure> {
-    let id = (fstat(&descriptor)?.st_ino, shape);
+    let id = (unix::attributes(&descriptor)?.id.1, shape);
     let opposite = match shape {
         Shape::Socket(_) => sockets::peer_of(&descriptor).map(|peer| (peer.inode.into(), shape)),
         Shape::PipeReader => Some((id.0, Shape::PipeWriter)),
@@ -58,7 +57,7 @@ fn end(descriptor: Untrusted, shape: Shape, ticket: Ticket, may_circle: bool) ->
     // Two readers with a byte left unread by each would repeat each other's.
     let known = ticket.relay.borrowed.borrow().get(&id).and_then(Weak::upgrade);
     let is_first = known.is_none();
-    let given = known.map_or_else(|| End::new(unshared(descriptor, shape)?, shape).map(Rc::new), Ok)?;
+    let given = known.map_or_else(|| End::passed(descriptor, shape, ticket.local_uid).map(Rc::new), Ok)?;
     ticket.relay.borrowed.borrow_mut().insert(id, Rc::downgrade(&given));
     let ours = opposite.and_then(|id| ticket.relay.ends.borrow().get(&id)?.upgrade());
     let ours = ours.filter(|junction| is_first && !junction.role.is_borrowed);
@@ -72,20 +71,6 @@ fn end(descriptor: Untrusted, shape: Shape, ticket: Ticket, may_circle: bool) ->
         None => lend(given, line, ticket, !leads),
     };
     Ok((right, uid, Box::new(start)))
-}
-
-/// Whether a pipe waits is shared by all copies of a descriptor, so it is opened anew.
-fn unshared(descriptor: Untrusted, shape: Shape) -> io::Result<OwnedFd> {
-    let access = match shape {
-        Shape::Socket(_) => return Ok(descriptor.into_inner()),
-        Shape::PipeReader => OFlags::RDONLY,
-        Shape::PipeWriter => OFlags::WRONLY,
-    };
-    Ok(rustix::fs::open(
-        unix::path_of(&descriptor),
-        access | OFlags::NONBLOCK | OFlags::CLOEXEC,
-        Mode::empty(),
-    )?)
 }
 
 pub(super) fn lend(given: Rc<End>, line: Line, ticket: Ticket, leads: bool) {
@@ -145,17 +130,15 @@ async fn accept_all(
         }
         // Whether it waits is up to a program that has kept a copy.
         let copy = Untrusted::new(listener.get_ref().try_clone()?);
-        let connection = match spawn_blocking(move || {
-            accept_with(copy, SocketFlags::CLOEXEC).map(Untrusted::new)
-        })
-        .await?
-        {
-            Err(rustix::io::Errno::AGAIN) => continue,
+        let accept = move || Ok(Untrusted::new(accept_with(copy, SocketFlags::CLOEXEC)?));
+        let connection = match blocking::run(parent.local_uid, accept).await {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
             accepted => accepted?,
         };
         let client = Party::behind(&connection, &parent.relay.settings.node_name)?;
-        let end = Rc::new(End::new(connection.into_inner(), Shape::Socket(kind))?);
-        let Ok(ticket) = parent.for_right().inspect_err(|error| parent.complain(error)) else { continue };
+        let end = Rc::new(End::new(connection.into_inner(), Shape::Socket(kind), client.user.uid)?);
+        let Ok(mut ticket) = parent.for_right().inspect_err(|error| parent.complain(error)) else { continue };
+        ticket.local_uid = client.user.uid;
         let right = Right { object: Object::Accepted(client), leads: false, hops: 0 };
         outlet.send(
             Bytes::new(),

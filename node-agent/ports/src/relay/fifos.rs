@@ -7,13 +7,15 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use machine::user_files::{Credentials, Handle};
 use migration::sys::readiness;
+use migration::sys::untrusted::Untrusted;
 use rustix::fs::{CWD, Mode, OFlags, fstat, mkfifoat};
-use rustix::io::{Errno, ioctl_fionread};
+use rustix::io::Errno;
 use tokio::sync::oneshot;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
@@ -23,10 +25,10 @@ use super::link::{Receiving, Stream};
 use super::mirror::Served;
 use super::protocol::{Frame, Opening};
 use super::{Relay, home};
-use crate::end::{End, Read, Shape};
+use crate::end::{End, Read, Shape, open_pipe};
 use crate::names::{Name, Port};
-use crate::unix;
 use crate::users::User;
+use crate::{blocking, unix};
 
 /// Makes the file that stands for one, and serves it.
 pub(super) fn mirror(relay: &Rc<Relay>, name: &Path, home: NodeId, port: &Port) -> io::Result<Served> {
@@ -63,22 +65,22 @@ struct Mirror {
 }
 
 impl Mirror {
-    fn make(&self) -> io::Result<OwnedFd> {
+    fn make(&self) -> io::Result<Fifo> {
         let (root, allowed) = (&self.relay.settings.root, allowed_mode(&self.port.name));
         let draft = root.join(".fifo");
         // One is there only after a failure.
         let _ = fs::remove_file(&draft);
         mkfifoat(CWD, &draft, Mode::from_raw_mode(self.port.mode & allowed))?;
         std::os::unix::fs::chown(&draft, Some(self.port.uid), Some(self.port.gid))?;
-        let file = unix::locate(&draft)?;
+        let file = Fifo { file: Arc::new(unix::locate(&draft)?), uid: self.port.uid };
         fs::rename(draft, root.join(&self.name)).map(|()| file)
     }
 
-    async fn serve_reader(&self, file: &mut OwnedFd) -> io::Result<()> {
-        let writer = await_reader(file).await?;
+    async fn serve_reader(&self, file: &mut Fifo) -> io::Result<()> {
+        let end = file.await_reader().await?;
         // Were this one opened again at once, its reader might miss the end.
         *file = self.make()?;
-        let (end, (_sending, mut receiving)) = (End::new(writer, Shape::PipeWriter)?, self.open().await?);
+        let (_sending, mut receiving) = self.open().await?;
         loop {
             tokio::select! {
                 piece = next_piece(&mut receiving) => match piece? {
@@ -91,15 +93,20 @@ impl Mirror {
     }
 
     /// One after the other, so that what they write stays in order.
-    async fn serve_writers(&self, file: &OwnedFd) -> io::Result<()> {
-        let mut reader = open(file, OFlags::RDONLY)?;
+    async fn serve_writers(&self, file: &Fifo) -> io::Result<()> {
+        let mut reader = file.open(OFlags::RDONLY).await?;
         // Each read then has whole writes, and is short enough to stay whole at home. It fails if more is in it already.
-        let _ = rustix::pipe::fcntl_setpipe_size(&reader, libc::PIPE_BUF);
+        reader = blocking::run(file.uid, move || {
+            let _ = rustix::pipe::fcntl_setpipe_size(&reader, libc::PIPE_BUF);
+            Ok(reader)
+        })
+        .await?;
         loop {
-            await_writer(&reader).await?;
-            let (end, mut stream) = (End::new(reader, Shape::PipeReader)?, self.open().await?);
+            let (end, mut stream) = (file.await_writer(reader).await?, self.open().await?);
             send_all(&end, &mut stream).await?;
-            reader = open(file, OFlags::RDONLY)?;
+            // Opened first, or a writer that reacts to the end and writes nothing would go unnoticed.
+            reader = file.open(OFlags::RDONLY).await?;
+            send_end(&mut stream).await?;
             next_piece(&mut stream.1).await?;
         }
     }
@@ -132,20 +139,24 @@ pub(super) async fn answer(relay: &Rc<Relay>, name: &Name, uid: Option<u32>, mut
         if !is_read_afar(name) {
             return deliver_all(&file, &mut stream).await;
         }
-        let reader = open(&file, OFlags::RDONLY)?;
-        tokio::select! {
-            came = await_writer(&reader) => came?,
+        let reader = file.open(OFlags::RDONLY).await?;
+        let end = tokio::select! {
+            end = file.await_writer(reader) => end?,
             _ = next_piece(&mut stream.1) => return Ok(()),
-        }
+        };
         // Or its reader has left, and the writer hears so by EPIPE.
-        let _ = send_all(&End::new(reader, Shape::PipeReader)?, &mut stream).await;
+        if send_all(&end, &mut stream).await.is_ok() {
+            // Closed first, or the next writer could take this reader for a new one.
+            end.close().await?;
+            let _ = send_end(&mut stream).await;
+        }
         Ok(())
     };
     served.await.unwrap_or_else(|error| relay.complain(&port, &error));
 }
 
 /// Finds a FIFO of this node, without following links, and checks that it is `owner`'s and that `owner` may open it.
-fn locate(relay: &Relay, name: &Name, owner: &Credentials) -> io::Result<OwnedFd> {
+fn locate(relay: &Relay, name: &Name, owner: &Credentials) -> io::Result<Fifo> {
     let top = Handle::trusted(&relay.settings.root.join(&relay.settings.node_name))?;
     let file = owner.apply(|| top.beneath(name.path()))?;
     let found = file.metadata();
@@ -155,34 +166,36 @@ fn locate(relay: &Relay, name: &Name, owner: &Credentials) -> io::Result<OwnedFd
     if found.mode() & allowed_mode(name) == 0 {
         return Err(Errno::ACCESS.into());
     }
-    Ok(file.into())
+    Ok(Fifo { file: Arc::new(file.into()), uid: owner.uid })
 }
 
 /// Their writer has not waited for a reader, so what one reader leaves waits for the next.
-async fn deliver_all(file: &OwnedFd, (sending, receiving): &mut Stream) -> io::Result<()> {
-    let writer = await_reader(file).await?;
-    let end = End::new(writer.try_clone()?, Shape::PipeWriter)?;
-    while let Some(bytes) = next_piece(receiving).await? {
+async fn deliver_all(file: &Fifo, stream: &mut Stream) -> io::Result<()> {
+    let end = file.await_reader().await?;
+    while let Some(bytes) = next_piece(&mut stream.1).await? {
         for piece in bytes.chunks(libc::PIPE_BUF) {
             while !end.write(piece, Vec::new(), None).await? {
-                await_reader(file).await?;
+                file.await_reader().await?.close().await?;
             }
         }
     }
-    until(file, || ioctl_fionread(&writer).map(|unread| (unread == 0).then_some(()))).await?;
-    drop((end, writer));
+    file.until(async || Ok(end.is_drained().await?.then_some(()))).await?;
+    end.close().await?;
+    send_end(stream).await
+}
+
+async fn send_end((sending, _): &mut Stream) -> io::Result<()> {
     sending.frames.send(&END, &[]).await.map_err(io::Error::other)
 }
 
+/// Sends what is written until the last writer has closed.
 async fn send_all(end: &End, (sending, receiving): &mut Stream) -> io::Result<()> {
     loop {
         let read = tokio::select! {
             read = end.read() => read?,
             _ = next_piece(receiving) => return Err(io::Error::other(BROKEN)),
         };
-        let Read::Message(bytes, _) = read else {
-            return sending.frames.send(&END, &[]).await.map_err(io::Error::other);
-        };
+        let Read::Message(bytes, _) = read else { return Ok(()) };
         sending.frames.send_bytes(&Frame::Message(Vec::new()), bytes).await.map_err(io::Error::other)?;
     }
 }
@@ -196,35 +209,48 @@ async fn next_piece(receiving: &mut Receiving) -> io::Result<Option<Bytes>> {
     }
 }
 
-/// Returns the end to write to.
-async fn await_reader(file: &OwnedFd) -> io::Result<OwnedFd> {
-    until(file, || match open(file, OFlags::WRONLY) {
-        Err(Errno::NXIO) => Ok(None),
-        opened => opened.map(Some),
-    })
-    .await
+/// An `O_PATH` descriptor of a FIFO, and the user whose [threads](blocking) open it.
+struct Fifo {
+    file: Arc<OwnedFd>,
+    uid: u32,
 }
 
-/// Before one has come, a read would give the end of the file.
-async fn await_writer(reader: &OwnedFd) -> io::Result<()> {
-    readiness::readable(reader.try_clone()?)?.readable().await.map(drop)
-}
-
-/// For what the kernel has no event of.
-async fn until<T>(file: &OwnedFd, look: impl Fn() -> Result<Option<T>, Errno>) -> io::Result<T> {
-    let mut pause = Duration::from_millis(1);
-    loop {
-        match look()? {
-            Some(found) => return Ok(found),
-            None if fstat(file)?.st_nlink == 0 => return Err(io::Error::other("the FIFO was removed")),
-            None => sleep(pause).await,
-        }
-        pause = PAUSE_MAX.min(pause * 2);
+impl Fifo {
+    /// Returns the end to write to.
+    async fn await_reader(&self) -> io::Result<End> {
+        let open = async || match self.open(OFlags::WRONLY).await {
+            Err(error) if error.raw_os_error() == Some(libc::ENXIO) => Ok(None),
+            opened => opened.map(Some),
+        };
+        End::new(self.until(open).await?.into_inner(), Shape::PipeWriter, self.uid)
     }
-}
 
-fn open(file: &OwnedFd, access: OFlags) -> Result<OwnedFd, Errno> {
-    rustix::fs::open(unix::path_of(file), access | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
+    /// Before one has come, a read would give the end of the file.
+    async fn await_writer(&self, reader: Untrusted) -> io::Result<End> {
+        let reader = readiness::untrusted(reader, false)?;
+        drop(reader.readable().await?);
+        End::new(reader.into_inner().into_inner(), Shape::PipeReader, self.uid)
+    }
+
+    /// For what the kernel has no event of.
+    async fn until<T>(&self, look: impl AsyncFn() -> io::Result<Option<T>>) -> io::Result<T> {
+        let mut pause = Duration::from_millis(1);
+        loop {
+            match look().await? {
+                Some(found) => return Ok(found),
+                None if fstat(&self.file)?.st_nlink == 0 => {
+                    return Err(io::Error::other("the FIFO was removed"));
+                }
+                None => sleep(pause).await,
+            }
+            pause = PAUSE_MAX.min(pause * 2);
+        }
+    }
+
+    async fn open(&self, access: OFlags) -> io::Result<Untrusted> {
+        let (file, uid) = (Arc::clone(&self.file), self.uid);
+        blocking::run(uid, move || Ok(Untrusted::new(open_pipe(&file, access)?).charge(uid))).await
+    }
 }
 
 /// The one permission that other nodes use.

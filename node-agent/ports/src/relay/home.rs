@@ -43,8 +43,8 @@ pub(super) async fn answer(relay: Rc<Relay>, opening: Opening, mut stream: Strea
                     rustix::net::bind(&socket, &SocketAddrUnix::new_unnamed())?;
                 }
                 name_client(&socket, client, &line, &mut ticket)?;
-                connect(&socket, &relay.settings.root.join(&port), &name, &ticket).await?;
-                let end = End::new(socket.into_inner(), Shape::Socket(kind))?;
+                ticket.local_uid = connect(&socket, &relay.settings.root.join(&port), &name, &ticket).await?;
+                let end = End::new(socket.into_inner(), Shape::Socket(kind), ticket.local_uid)?;
                 Junction::start(Rc::new(end), line, ticket, Role::SERVER);
                 io::Result::Ok(())
             };
@@ -72,8 +72,8 @@ pub(super) async fn answer(relay: Rc<Relay>, opening: Opening, mut stream: Strea
     }
 }
 
-/// Connects `socket` to the port at `path` with the client's permissions.
-async fn connect(socket: &OwnedFd, path: &Path, name: &Name, ticket: &Ticket) -> io::Result<()> {
+/// Connects `socket` to the port at `path` with the client's permissions, and returns the port's owner.
+async fn connect(socket: &OwnedFd, path: &Path, name: &Name, ticket: &Ticket) -> io::Result<u32> {
     let mut refused_by = None;
     loop {
         let [file] = ticket.worker.ask(Errand::Locate(path.into()), &[]).await?;
@@ -88,7 +88,7 @@ async fn connect(socket: &OwnedFd, path: &Path, name: &Name, ticket: &Ticket) ->
         match ticket.worker.connect(socket, &file).await {
             // The server may have renamed a new socket over this one since it was looked up.
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => refused_by = Some(file),
-            connected => return connected,
+            connected => return connected.map(|()| found.uid),
         }
     }
 }
@@ -121,7 +121,8 @@ pub(super) async fn join(
     let socket = Untrusted::new(socket);
     name_client(&socket, client, &line, &mut ticket)?;
     ticket.worker.connect(&socket, file).await?;
-    Junction::start(Rc::new(End::new(socket.into_inner(), Shape::Socket(kind))?), line, ticket, Role::SERVER);
+    let end = End::new(socket.into_inner(), Shape::Socket(kind), ticket.local_uid)?;
+    Junction::start(Rc::new(end), line, ticket, Role::SERVER);
     Ok(())
 }
 

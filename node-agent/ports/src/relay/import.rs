@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use migration::sys::untrusted::Untrusted;
 use rustix::fs::{Mode, fchown};
 use rustix::io::ioctl_fionbio;
 use rustix::pipe::{PipeFlags, pipe_with};
@@ -22,7 +23,7 @@ use crate::names::Kind;
 use crate::unix;
 use crate::worker::Errand;
 
-pub(super) async fn all(rights: Vec<(Right, Line)>, parent: &Ticket) -> io::Result<Vec<OwnedFd>> {
+pub(super) async fn all(rights: Vec<(Right, Line)>, parent: &Ticket) -> io::Result<Vec<Untrusted>> {
     let mut descriptors = Vec::new();
     for (Right { object, leads, hops }, line) in rights {
         let ticket = parent.for_right()?;
@@ -30,10 +31,14 @@ pub(super) async fn all(rights: Vec<(Right, Line)>, parent: &Ticket) -> io::Resu
             Object::End(shape) => {
                 let (ours, theirs) = ends(shape, &ticket).await?;
                 Junction::start(Rc::new(ours), line, ticket, Role { leads, hops, is_borrowed: false });
-                theirs
+                match shape {
+                    Shape::Socket(_) => Untrusted::harmless(theirs),
+                    // The receiver can lock the pipe before the relay has closed its copy.
+                    Shape::PipeReader | Shape::PipeWriter => Untrusted::new(theirs).charge(parent.local_uid),
+                }
             }
-            Object::Listener(kind) => listener(kind, line, ticket).await?,
-            Object::Memory { position } => memory(position, line, &ticket).await?,
+            Object::Listener(kind) => Untrusted::harmless(listener(kind, line, ticket).await?),
+            Object::Memory { position } => Untrusted::harmless(memory(position, line, &ticket).await?),
             Object::Accepted(_) => return Err(io::ErrorKind::InvalidData.into()),
         });
     }
@@ -45,9 +50,9 @@ async fn ends(shape: Shape, ticket: &Ticket) -> io::Result<(End, OwnedFd)> {
     let (ours, theirs, opposite) = match shape {
         Shape::Socket(kind) => {
             let [ours, theirs] = ticket.worker.ask(Errand::Pair(kind), &[]).await?;
-            let end = End::new(ours, shape)?;
+            let end = End::new(ours, shape, ticket.local_uid)?;
             // Something to leave unread, so that also a program that never sends can be reset.
-            unix::send(&theirs, (&[0], &[]), None, None)?;
+            unix::send(&theirs, (&[0], &[] as &[OwnedFd]), None, None)?;
             end.try_read()?;
             return Ok((end, theirs));
         }
@@ -61,7 +66,7 @@ async fn ends(shape: Shape, ticket: &Ticket) -> io::Result<(End, OwnedFd)> {
     ioctl_fionbio(&ours, true)?;
     // For `/dev/stdin` and its like, which open it anew.
     fchown(&ours, Some(ticket.worker.credentials.uid), None)?;
-    Ok((End::new(ours, opposite)?, theirs))
+    Ok((End::new(ours, opposite, ticket.local_uid)?, theirs))
 }
 
 async fn memory(position: u64, mut line: Line, ticket: &Ticket) -> io::Result<OwnedFd> {
@@ -110,7 +115,8 @@ async fn connect_all(mut line: Line, kind: Kind, file: &OwnedFd, parent: &Ticket
         };
         let Some((Right { object: Object::Accepted(client), .. }, line)) = accepted else { return };
         let joined = async {
-            let ticket = parent.relay.admit(Rc::clone(&parent.port), line.node(), &client.user)?;
+            let mut ticket = parent.relay.admit(Rc::clone(&parent.port), line.node(), &client.user)?;
+            ticket.local_uid = parent.local_uid;
             home::join(unix::socket(kind)?, kind, file, (client, line), ticket).await
         };
         joined.await.unwrap_or_else(|error| parent.complain(&error));

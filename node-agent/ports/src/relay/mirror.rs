@@ -160,7 +160,7 @@ impl Mirror {
         let (line, ticket) = self.open_with(place, client, kind, false).await?;
         drop(queued);
         Junction::start(
-            Rc::new(End::new(connection.into_inner(), Shape::Socket(kind))?),
+            Rc::new(End::new(connection.into_inner(), Shape::Socket(kind), ticket.local_uid)?),
             line,
             ticket,
             Role::CLIENT,

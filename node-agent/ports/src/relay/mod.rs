@@ -34,11 +34,11 @@ use transport::endpoint::{Options, Profile, Pulse, Tasks, WardenEndpoint};
 use transport::identity::WardenKey;
 use transport::text::Text;
 
-use crate::control;
 use crate::end::{End, EndId};
 use crate::names::OF_THE_NODE;
 use crate::registrar::inspector::Inspector;
 use crate::users::Trust;
+use crate::{blocking, control};
 use junction::Junction;
 
 pub use ipc_home::ways::talk::RELAY_VERB;
@@ -120,7 +120,8 @@ struct Relay {
 pub fn main(settings: &Settings) -> io::Result<()> {
     let lock = File::create(settings.records.join("relay.lock"))?;
     lock.try_lock().map_err(|_| io::Error::other("another relay is still there"))?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().max_blocking_threads(2 * blocking::THREADS_MAX).build()?;
     sweep(settings)?;
     let tasks = LocalSet::new();
     // As a task it is polled only when it is woken itself, not with each message.

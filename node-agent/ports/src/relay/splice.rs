@@ -73,7 +73,7 @@ async fn take_over(junction: &Junction, given: &End, onward: &Outlet) -> io::Res
 /// True if nothing more will come.
 async fn drain(junction: &Junction, from: &End, to: &Outlet, may_circle: bool) -> io::Result<bool> {
     while to.room().await
-        && let Some(read) = from.try_read()?
+        && let Some(read) = from.read_now().await?
     {
         if !junction.send(read, to, may_circle)? {
             return Ok(true);

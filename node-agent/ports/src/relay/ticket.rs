@@ -21,7 +21,9 @@ pub(super) struct Ticket {
     pub(super) port: Rc<Traffic>,
     /// Stands for the program at the other node.
     pub(super) worker: Rc<Worker>,
-    /// The same for rights, which may lead to any service of this node.
+    /// The user of the program on this node, who bears the cost of calls that block.
+    pub(super) local_uid: u32,
+    /// The same as `worker` for rights, which may lead to any service of this node.
     bearer: User,
     /// In the client's share.
     place: Place,
@@ -128,7 +130,17 @@ impl Relay {
         bearer: User,
     ) -> io::Result<Ticket> {
         let worker = self.tickets.worker(speaker)?;
-        Ok(Ticket { relay: Rc::clone(self), port, worker, bearer, place, inode: None, bytes: Rc::default() })
+        let local_uid = place.uid;
+        Ok(Ticket {
+            relay: Rc::clone(self),
+            port,
+            worker,
+            local_uid,
+            bearer,
+            place,
+            inode: None,
+            bytes: Rc::default(),
+        })
     }
 }
 
@@ -140,7 +152,10 @@ impl Ticket {
 
     pub(super) fn for_right(&self) -> io::Result<Ticket> {
         let place = self.relay.tickets.places.try_take(self.place.uid, self.place.pool)?;
-        self.relay.ticket(Rc::clone(&self.port), place, &self.bearer, self.bearer.clone())
+        let mut ticket =
+            self.relay.ticket(Rc::clone(&self.port), place, &self.bearer, self.bearer.clone())?;
+        ticket.local_uid = self.local_uid;
+        Ok(ticket)
     }
 
     /// He is named with the groups that he was admitted with.

@@ -51,7 +51,8 @@ async fn join(unix: UnixStream, mut tcp: TcpStream) -> io::Result<()> {
     // Also if this process is killed.
     set_socket_linger(&tcp, RESETS)?;
     tcp.set_nodelay(true)?;
-    let end = End::new(unix.into_std()?.into(), Shape::Socket(Kind::Stream))?;
+    let uid = unix.peer_cred()?.uid();
+    let end = End::new(unix.into_std()?.into(), Shape::Socket(Kind::Stream), uid)?;
     let (mut reader, mut writer) = tcp.split();
     let up = async {
         loop {

@@ -1,0 +1,54 @@
+//! System calls that a user can make block. They run on other threads, of which each user has a share.
+
+use std::io;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use machine::proc::user_name;
+use machine::shares::Shares;
+use migration::sys::untrusted::{CONGESTED_THREADS, congested_since};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::sleep;
+
+/// Starts `work` as soon as the user's share has a thread. Cancel-safe.
+pub(crate) async fn start<T: Send + 'static>(
+    uid: u32,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    static THREADS: LazyLock<Shares> =
+        LazyLock::new(|| Shares::new(THREADS_MAX as u64, THREADS_PER_USER_MAX));
+    let claim = THREADS.wait(uid).await;
+    spawn_blocking(move || {
+        let _claim = claim;
+        work()
+    })
+}
+
+/// The same, and waits for the result. If this is cancelled, `work` may still run.
+pub(crate) async fn run<T: Send + 'static>(
+    uid: u32,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    start(uid, work).await.await?
+}
+
+/// Waits until more descriptors may be received from a user: each takes a thread until it is closed.
+pub(crate) async fn await_closes(uid: u32) -> io::Result<()> {
+    while let Some(since) = congested_since(uid) {
+        if since.elapsed() >= CLOSES_PATIENCE {
+            return Err(io::Error::other(format!(
+                "{} has sent {CONGESTED_THREADS} or more files whose close blocks",
+                user_name(uid)
+            )));
+        }
+        sleep(CLOSES_POLL).await;
+    }
+    Ok(())
+}
+
+/// The runtime's pool must be larger.
+pub(crate) const THREADS_MAX: usize = 512;
+const THREADS_PER_USER_MAX: u64 = 64;
+
+const CLOSES_PATIENCE: Duration = Duration::from_secs(5);
+const CLOSES_POLL: Duration = Duration::from_millis(5);

@@ -1,0 +1,88 @@
+//! Operations on pipes and FIFOs.
+//!
+//! All but `poll` take the pipe's lock, also with `O_NONBLOCK`, and any process that has the pipe can keep that lock for as long as
+//! it likes in a `splice` that waits for a socket. So they run on the [threads](blocking) of the user who has the pipe.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use migration::sys::untrusted::Untrusted;
+use rustix::buffer::spare_capacity;
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+
+use super::read::PIECE_BYTES;
+use super::{End, Read};
+use crate::{blocking, unix};
+
+impl End {
+    /// `None` if the pipe is empty. If this is cancelled, the next call gets what was read.
+    pub(super) async fn read_pipe(&self) -> io::Result<Option<Read>> {
+        let mut reading = self.reading.lock().await;
+        loop {
+            let is_new = reading.is_none();
+            let thread = match &mut *reading {
+                Some(thread) => thread,
+                None => reading.insert(blocking::start(self.uid, self.operation(OFlags::RDONLY, read)).await),
+            };
+            let read = thread.await;
+            *reading = None;
+            match read? {
+                Ok(bytes) if bytes.is_empty() => return Ok(Some(Read::Over)),
+                Ok(bytes) => return Ok(Some(Read::Message(bytes, Vec::new()))),
+                Err(Errno::AGAIN) if is_new => return Ok(None),
+                Err(Errno::AGAIN) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+    }
+
+    /// Writes as much as fits.
+    pub(super) async fn write_pipe(&self, bytes: &[u8]) -> io::Result<Result<usize, Errno>> {
+        let bytes = bytes.to_vec();
+        let write = self.operation(OFlags::WRONLY, move |pipe| rustix::io::write(pipe, &bytes));
+        let written = blocking::start(self.uid, write).await.await?;
+        // That is the error of opening a FIFO without a reader.
+        Ok(written.map_err(|errno| if errno == Errno::NXIO { Errno::PIPE } else { errno }))
+    }
+
+    /// Returns whether all that was written to this pipe has been read.
+    pub(crate) async fn is_drained(&self) -> io::Result<bool> {
+        let pipe = Arc::clone(self.descriptor.get_ref());
+        blocking::run(self.uid, move || Ok(rustix::io::ioctl_fionread(&pipe)? == 0)).await
+    }
+
+    /// Closes this pipe and waits for that, which dropping it does not.
+    pub(crate) async fn close(self) -> io::Result<()> {
+        let (pipe, uid) = (Arc::clone(self.descriptor.get_ref()), self.uid);
+        drop(self);
+        blocking::run(uid, move || {
+            drop(Arc::into_inner(pipe).map(Untrusted::into_inner));
+            Ok(())
+        })
+        .await
+    }
+
+    /// Returns a closure that applies `work` to a descriptor with `O_NONBLOCK`. All copies of a descriptor share that flag, so a pipe
+    /// that a program has passed is opened anew.
+    fn operation<T, W>(&self, access: OFlags, work: W) -> impl FnOnce() -> Result<T, Errno> + use<T, W>
+    where
+        W: FnOnce(&OwnedFd) -> Result<T, Errno>,
+    {
+        let (pipe, is_passed) = (Arc::clone(self.descriptor.get_ref()), self.is_passed);
+        move || if is_passed { work(&open_pipe(&pipe, access)?) } else { work(&pipe) }
+    }
+}
+
+/// Opens the pipe or the FIFO that a descriptor refers to, with `O_NONBLOCK`. It waits for the pipe's lock.
+pub(crate) fn open_pipe(file: &OwnedFd, access: OFlags) -> Result<OwnedFd, Errno> {
+    rustix::fs::open(unix::path_of(file), access | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
+}
+
+fn read(pipe: &OwnedFd) -> Result<Bytes, Errno> {
+    let mut buffer = Vec::with_capacity(PIECE_BYTES);
+    rustix::io::read(pipe, spare_capacity(&mut buffer))?;
+    Ok(Bytes::copy_from_slice(&buffer))
+}
