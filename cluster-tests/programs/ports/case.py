@@ -7,6 +7,7 @@ import fcntl, os, select, socket, struct, sys, termios, time
 import port
 
 ROLE, RUN = sys.argv[1:3]
+USER = os.environ["USER"]
 STREAM, PACKETS, DATAGRAMS = KINDS = socket.SOCK_STREAM, socket.SOCK_SEQPACKET, socket.SOCK_DGRAM
 CASES = []
 
@@ -72,7 +73,7 @@ def unread(end):
 
 
 def name(role, kind):
-    return f"worker/{RUN}-{role}-{kind:d}"
+    return f"{USER}/{RUN}-{role}-{kind:d}"
 
 
 def connect(role, kind):

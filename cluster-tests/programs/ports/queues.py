@@ -4,8 +4,8 @@ from case import *
 
 
 def queue(name):
-    until((port.ROOT / "n1/worker" / name).exists)
-    return port.to(f"n1/worker/{name}")
+    until((port.ROOT / "n1" / USER / name).exists)
+    return port.to(f"n1/{USER}/{name}")
 
 
 def ask(queue, request, waits=True):

@@ -182,7 +182,7 @@ class m15_v4_one_any_and_all_of_a_group_are_reached:
     third = server
 
     def client(server, third):
-        homes, group = [home for home, _ in map(port.recv, (server, third)) if home], f"worker/{RUN}-group"
+        homes, group = [home for home, _ in map(port.recv, (server, third)) if home], f"{USER}/{RUN}-group"
         members = lambda: sorted((port.ROOT / "all" / group).glob("*"))
         until(lambda: len(members()) == len(homes))
         assert list(map(fetch, members())) == homes and fetch(f"any/{group}") in homes and fetch(f"n1/{group}") == b"n1"
@@ -194,14 +194,14 @@ class m15_v4_one_any_and_all_of_a_group_are_reached:
 @case()
 class sp1_a_service_is_a_path_to_write_and_one_to_read:
     def server(client):
-        question, answer = (port.ROOT / f"home/worker/{RUN}.{ending}" for ending in ("in", "out"))
+        question, answer = (port.ROOT / f"home/{USER}/{RUN}.{ending}" for ending in ("in", "out"))
         os.mkfifo(question), os.mkfifo(answer)
         for _ in range(3):
             answer.write_bytes(question.read_bytes()[::-1])
         assert hung_up(client)
 
     def client(server):
-        question, answer = (port.ROOT / f"n1/worker/{RUN}.{ending}" for ending in ("in", "out"))
+        question, answer = (port.ROOT / f"n1/{USER}/{RUN}.{ending}" for ending in ("in", "out"))
         until(lambda: question.exists() and answer.exists())
         for size in 1, 200_000, 0:
             question.write_bytes(DATA[:size])
@@ -213,7 +213,7 @@ class what_comes_back_from_a_direct_way_does_not_pass_for_roots:
     def server(client):
         warm_up(client), client.recv(1, socket.MSG_PEEK)
         client.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
-        assert struct.unpack("3i", client.recvmsg(1, 99)[1][0][2])[1] in (1000, 65534)
+        assert struct.unpack("3i", client.recvmsg(1, 99)[1][0][2])[1] in (os.getuid(), 65534)
 
     def client(server):
         warm_up(server), server.send(b"x")
@@ -223,7 +223,7 @@ class what_comes_back_from_a_direct_way_does_not_pass_for_roots:
 def agree(peer):
     """The kernel has three ways to tell who is there."""
     pid, uid, gid = credentials = struct.unpack("3i", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-    assert (uid, gid) == (1000, 1000) and "Uid:\t1000\t1000" in open(f"/proc/{pid}/status").read()
+    assert (uid, gid) == (os.getuid(), os.getgid()) and f"Uid:\t{uid}\t{uid}" in open(f"/proc/{pid}/status").read()
     peer.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
     peer.send(b"x")
     assert struct.unpack("3i", peer.recvmsg(1, 99)[1][0][2]) == credentials

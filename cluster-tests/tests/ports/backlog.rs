@@ -2,8 +2,10 @@
 
 use std::io::Write;
 
-use crate::ground::{await_event, await_port, await_word, end, lab, output, start};
-use crate::users::{STRANGER, start_as_uid};
+use crate::ground::{
+    await_event, await_port, await_word, end, for_both, lab, output, own, start, start_as_uid,
+};
+use crate::users::STRANGER;
 
 /// The clients have gone before the server accepts the first of them. Those of n2 exceed the limit of their own relay, and
 /// those of n3 that of home's.
@@ -30,11 +32,14 @@ pub(crate) fn idle_connections_keep_nobody_out() {
 
 pub(crate) fn replaced_by_rename() {
     let lab = lab(2);
-    let mut server = start(lab.node(1), "exec python3 /tmp/backlog.py replace $P/n1/worker/live");
-    await_port(lab.node(2), "n1/worker/live");
-    let mirror = || output(lab.node(2), "stat -c %i $P/n1/worker/live");
-    let before = mirror();
-    writeln!(server.stdin().unwrap()).unwrap();
-    output(lab.node(2), "python3 /tmp/backlog.py follow $P/n1/worker/live 40");
-    assert_eq!(mirror(), before, "a new mirror resets the connections that wait at the former one");
+    for_both(|_| {
+        let port = own("live");
+        let mut server = start(lab.node(1), &format!("exec python3 /tmp/backlog.py replace $P/{port}"));
+        await_port(lab.node(2), &port);
+        let mirror = || output(lab.node(2), &format!("stat -c %i $P/{port}"));
+        let before = mirror();
+        writeln!(server.stdin().unwrap()).unwrap();
+        output(lab.node(2), &format!("python3 /tmp/backlog.py follow $P/{port} 20"));
+        assert_eq!(mirror(), before, "a new mirror resets the connections that wait at the former one");
+    });
 }

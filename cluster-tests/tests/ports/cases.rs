@@ -6,7 +6,7 @@ use std::io::Write;
 use cluster_tests::lab::{Lab, Running};
 use cluster_tests::support::{Chance, PATIENCE, homecomings, is_full, times, wait_for};
 
-use crate::ground::{await_port, await_word, end, lab, output, said, send_to, source, start};
+use crate::ground::{await_port, await_word, end, for_both, lab, output, own, said, send_to, source, start};
 
 /// Where server, client and third have their homes, and where the first two are sent.
 struct Placement {
@@ -29,32 +29,37 @@ pub(crate) fn all() -> Vec<(&'static str, String)> {
 /// One case of a file; all if its name is empty.
 pub(crate) fn play(file: &str, case: &str) {
     let lab = lab(3);
-    for queue in ["none --hold 0", "three --hold 3", "small --memory 64K"] {
-        output(lab.node(1), &format!("homing port queue {queue} --keep"));
-    }
-    for placement in PLACEMENTS.iter().take(if is_full() { usize::MAX } else { 4 }) {
-        play_in(&lab, (file, case), placement);
-    }
+    for_both(|user| {
+        for queue in
+            ["none --hold 0", "three --hold 3", "small --memory 64K"].iter().filter(|_| file == "queues")
+        {
+            output(lab.node(1), &format!("homing port queue {queue} --keep"));
+        }
+        for placement in PLACEMENTS.iter().take(if is_full() { usize::MAX } else { 4 }).skip(user).step_by(2)
+        {
+            play_in(&lab, (file, case), placement);
+        }
+    });
     assert_eq!(homecomings(&lab), [""; 0]);
     // One that had kept any connection or right would go on.
-    lab.nodes().iter().for_each(|node| drop(output(node, "rm -f $P/home/worker/*")));
+    for_both(|_| lab.nodes().iter().for_each(|node| drop(output(node, "rm -f $P/home/$USER/*"))));
     wait_for("the end of the relays", || lab.nodes().iter().all(|node| node.relay_pid().is_none()));
 }
 
 /// These cases have pipes, and rely on the order of different connections, so both programs have one home.
 pub(crate) fn play_ways() {
     let lab = lab(3);
-    for (name, away) in [
+    let placements = [
         ("native", [None, None]),
         ("two-guests", [Some("n2"), Some("n3")]),
         (RESTLESS, [Some("n2"), Some("n3")]),
         ("one-guest", [Some("n2"), Some("n2")]),
-    ]
-    .into_iter()
-    .take(times(3, 4))
-    {
-        play_in(&lab, ("ways", ""), &Placement { name, homes: [1; 3], away });
-    }
+    ];
+    for_both(|user| {
+        for (name, away) in placements.into_iter().take(times(3, 4)).skip(user).step_by(2) {
+            play_in(&lab, ("ways", ""), &Placement { name, homes: [1; 3], away });
+        }
+    });
     assert_eq!(homecomings(&lab), [""; 0]);
 }
 
@@ -93,9 +98,13 @@ fn play_in(lab: &Lab, (file, case): (&str, &str), Placement { name, homes, away 
 
 pub(crate) fn example(name: &str, expected: &str) {
     let lab = lab(3);
+    for_both(|_| run_example(&lab, name, expected));
+}
+
+fn run_example(lab: &Lab, name: &str, expected: &str) {
     let server = start(lab.node(1), &format!("exec python3 -S /tmp/{name}.py"));
-    await_port(lab.node(2), &format!("n1/worker/{name}"));
-    let mut client = start(lab.node(2), &format!("exec python3 -S /tmp/{name}.py n1/worker/{name}"));
+    await_port(lab.node(2), &own(name));
+    let mut client = start(lab.node(2), &format!("exec python3 -S /tmp/{name}.py {}", own(name)));
     await_word(&client, "Enter");
     send_to(lab.node(1), &server, "n3");
     send_to(lab.node(2), &client, "n1");

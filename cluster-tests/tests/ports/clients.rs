@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use cluster_tests::lab::{LabNode, kill};
+use cluster_tests::lab::{Lab, LabNode, kill};
 use cluster_tests::support::{times, wait_for};
 
-use crate::ground::{await_port, compile_numbers, end, lab, output, send_to, source, start};
+use crate::ground::{await_port, compile_numbers, end, for_both, lab, output, own, send_to, source, start};
 
 /// Scripts for bash; the server's home is n1.
 pub(crate) struct Service {
@@ -60,14 +60,18 @@ fn received_bytes(node: &LabNode) -> u64 {
 pub(crate) fn calls() {
     let lab = lab(2);
     compile_numbers(&lab);
+    for_both(|_| call_between_languages(&lab));
+}
+
+fn call_between_languages(lab: &Lab) {
     let _echo = start(lab.node(1), "ulimit -n 64; exec numbers echo echo");
-    await_port(lab.node(2), "n1/worker/echo");
-    let count = times(8000, 100_000).to_string();
-    assert_eq!(output(lab.node(2), &format!("ulimit -n 64; numbers call n1/worker/echo {count}")), count);
-    output(lab.node(2), "seq 99999 | homing port call n1/worker/echo - | cmp - <(seq 99999)");
+    await_port(lab.node(2), &own("echo"));
+    let count = times(4000, 50_000).to_string();
+    assert_eq!(output(lab.node(2), &format!("ulimit -n 64; numbers call n1/$USER/echo {count}")), count);
+    output(lab.node(2), "seq 99999 | homing port call n1/$USER/echo - | cmp - <(seq 99999)");
     output(lab.node(1), "homing port serve number --keep -- grep '[0-9]'");
-    await_port(lab.node(2), "n1/worker/number");
-    let python = "import port; c = port.to('n1/worker/number'); print(len(port.call(c, b'7' * 99999)[0])); port.call(c, b'x')";
+    await_port(lab.node(2), &own("number"));
+    let python = "import port; c = port.to('n1/$USER/number'); print(len(port.call(c, b'7' * 99999)[0])); port.call(c, b'x')";
     let (_, said) = end(start(lab.node(2), &format!("python3 -c \"{python}\"")));
     assert!(said.starts_with("100000") && said.ends_with("Refused: grep: exit status: 1"), "{said}");
 }

@@ -5,28 +5,34 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use cluster_tests::lab::{Lab, LabNode, Running, kill};
+use cluster_tests::lab::{Lab, LabNode, Running, User, kill};
 use cluster_tests::support::{restart, times, try_to_migrate, wait_for};
 
-use crate::ground::{await_event, await_port, await_word, compile_numbers, end, lab, output, start};
+use crate::ground::{
+    await_event, await_port, await_word, compile_numbers, end, for_both, lab, output, own, start, start_as,
+};
 
 pub(crate) fn refusals() {
     let lab = lab(2);
-    let listen = "s = socket.create_server('$P/n1/worker/sink', family=socket.AF_UNIX); all = list(iter(s.accept, None))";
-    let _server = python(lab.node(1), listen);
-    await_port(lab.node(2), "n1/worker/sink");
-    for (statement, told) in [
-        ("socket.send_fds(c, [b'x'], [os.open('/etc/passwd', 0)])", "a file was sent along"),
-        ("socket.send_fds(c, [b'x'], [os.open('/dev/fd/%d' % os.pipe()[0], os.O_PATH)])", "reset: pipe:["),
-        ("c.send(b'xy', socket.MSG_OOB)", "out-of-band"),
-    ] {
-        let client = format!(
-            "c = socket.socket(socket.AF_UNIX); c.connect('$P/n1/worker/sink'); {statement}; c.recv(1)"
+    for_both(|_| {
+        let sink = own("sink");
+        let listen = format!(
+            "s = socket.create_server('$P/{sink}', family=socket.AF_UNIX); all = list(iter(s.accept, None))"
         );
-        let (_, said) = end(python(lab.node(2), &client));
-        assert!(said.contains("ConnectionResetError"), "{statement}: {said}");
-        await_event(lab.node(2), told);
-    }
+        let _server = python(lab.node(1), &listen);
+        await_port(lab.node(2), &sink);
+        for (statement, told) in [
+            ("socket.send_fds(c, [b'x'], [os.open('/etc/passwd', 0)])", "a file was sent along"),
+            ("socket.send_fds(c, [b'x'], [os.open('/dev/fd/%d' % os.pipe()[0], os.O_PATH)])", "pipe:["),
+            ("c.send(b'xy', socket.MSG_OOB)", "out-of-band"),
+        ] {
+            let client =
+                format!("c = socket.socket(socket.AF_UNIX); c.connect('$P/{sink}'); {statement}; c.recv(1)");
+            let (_, said) = end(python(lab.node(2), &client));
+            assert!(said.contains("ConnectionResetError"), "{statement}: {said}");
+            await_event(lab.node(2), &format!("{sink} was reset: {told}"));
+        }
+    });
 }
 
 /// A connection of n2 to n1 goes to n3, and then needs n2 no more.
@@ -57,9 +63,14 @@ pub(crate) fn numbers() {
     compile_numbers(&lab);
     let receiver = start(lab.node(1), &format!("exec numbers receive numbers {SENDERS}"));
     (2..=3).for_each(|node| await_port(lab.node(node), "n1/worker/numbers"));
+    output(lab.node(1), "chmod 666 $P/n1/worker/numbers");
+    for node in lab.nodes() {
+        wait_for("the mode", || output(node, "stat -c %a $P/n1/worker/numbers") == "666");
+    }
     let send = format!("exec numbers send n1/worker/numbers {}", times(4000, 1_000_000) / SENDERS);
-    let mut senders: Vec<Running> =
-        (0..SENDERS).map(|number| start(lab.node(number % 3 + 1), &send)).collect();
+    let mut senders: Vec<Running> = (0..SENDERS)
+        .map(|number| start_as(User::ORDINARY[number % 2], lab.node(number % 3 + 1), &send))
+        .collect();
     let inputs: Vec<_> = senders.iter_mut().map(Running::stdin).collect();
     await_word(&receiver, "all are there");
     let (is_over, pid) = (AtomicBool::new(false), receiver.pid());

@@ -1,11 +1,34 @@
 //! A cluster whose nodes have the clients, and scripts that run there.
 
-use std::fs;
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{fs, thread};
 
 use cluster_tests::lab::{Ground, Lab, LabNode, Program, Running, User, homing};
 use cluster_tests::support::{PATIENCE, cluster, times, wait_for};
+
+thread_local!(static USER: Cell<User> = const { Cell::new(User::Worker) });
+
+/// Runs a scenario as both ordinary users at once, and passes it their index. [`start`] and the functions that build on it act as the
+/// user of the calling thread, who is [`User::Worker`] elsewhere.
+pub(crate) fn for_both(scenario: impl Fn(usize) + Sync) {
+    thread::scope(|scope| {
+        for (index, user) in User::ORDINARY.into_iter().enumerate() {
+            let scenario = &scenario;
+            let run = move || {
+                USER.set(user);
+                scenario(index);
+            };
+            thread::Builder::new().name(user.name().into()).spawn_scoped(scope, run).unwrap();
+        }
+    });
+}
+
+/// The full name of a port that the user of this thread has at n1.
+pub(crate) fn own(name: &str) -> String {
+    format!("n1/{}/{name}", USER.get().name())
+}
 
 pub(crate) fn lab(count: u8) -> Lab {
     with_clients(cluster(Ground::Namespaces, count))
@@ -49,11 +72,19 @@ pub(crate) fn source(path: &str) -> PathBuf {
 pub(crate) fn start_as(user: User, node: &LabNode, script: &str) -> Running {
     let script =
         format!("exec 2>&1; export PATH=/tmp:$PATH PYTHONPATH=/tmp PYTHONUNBUFFERED=1 P={PORTS}; {script}");
-    node.exec(&Program::new("bash").args(&["-c", &script]).user(user)).unwrap()
+    node.exec(&Program::new("bash").args(&["-c", &script]).env("USER", user.name()).user(user)).unwrap()
 }
 
 pub(crate) fn start(node: &LabNode, script: &str) -> Running {
-    start_as(User::Worker, node, script)
+    start_as(USER.get(), node, script)
+}
+
+/// The same for any user, also one who is not in `/etc/passwd`. A script of one command keeps the PID.
+pub(crate) fn start_as_uid(uid: u32, node: &LabNode, script: &str) -> Running {
+    let script = script.replace('\'', r"'\''");
+    let line =
+        format!("exec setpriv --reuid {uid} --regid {uid} --clear-groups env -u USER bash -c '{script}'");
+    start_as(User::Root, node, &line)
 }
 
 /// Its exit code and what it has said.

@@ -1,5 +1,7 @@
 //! Sockets that have the same path on every node.
 //!
+//! Programs run as ordinary users, two at a time where a scenario does not need the cluster for itself.
+//!
 //! Ordinarily the cases of a file are played together, natively and in three placements. With `HOMING_FULL=1` each is a test of its
 //! own in all six, a million messages are sent, and the clients run whose packages only that installs.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]

@@ -8,7 +8,8 @@ use cluster_tests::lab::{Ground, Lab, User, kill, programs};
 use cluster_tests::support::{PATIENCE, restart, wait_for};
 
 use crate::ground::{
-    await_event, await_port, await_word, end, lab, output, source, start, start_as, with_clients,
+    await_event, await_port, await_word, end, for_both, lab, output, own, source, start, start_as,
+    with_clients,
 };
 
 /// A line is typed again until it prints what the page shows, since names take a moment to spread. `…` stands for any word.
@@ -125,15 +126,17 @@ pub(crate) fn system_users() {
 pub(crate) fn lifetimes() {
     let lab = lab(2);
     let (home, other) = (lab.node(1), lab.node(2));
-    let maker = start(home, "homing port queue kept --keep; exec homing port queue own");
-    for queue in ["n1/worker/kept", "n1/worker/own"] {
-        await_port(other, queue);
-        output(other, &format!("homing port send {queue} letter"));
-    }
-    output(home, &format!("kill {}", maker.pid()));
-    end(maker);
-    assert_ne!(end(start(other, "homing port recv n1/worker/own")).0, 0);
-    assert_eq!(output(other, "homing port recv n1/worker/kept"), "letter");
+    for_both(|_| {
+        let maker = start(home, "homing port queue kept --keep; exec homing port queue own");
+        for queue in ["kept", "own"].map(own) {
+            await_port(other, &queue);
+            output(other, &format!("homing port send {queue} letter"));
+        }
+        output(home, &format!("kill {}", maker.pid()));
+        end(maker);
+        assert_ne!(end(start(other, "homing port recv n1/$USER/own")).0, 0);
+        assert_eq!(output(other, "homing port recv n1/$USER/kept"), "letter");
+    });
 }
 
 pub(crate) fn owners() {
@@ -142,21 +145,19 @@ pub(crate) fn owners() {
     home.run(&["mkfifo", "-m", "666", "/run/homing/port/n1/roots"]).unwrap();
     output(home, "mkfifo -m 666 $P/n1/worker/in; homing port serve mine --keep -- echo mine");
     await_port(other, "n1/worker/mine");
-    let stranger = "setpriv --reuid 1001 --regid 1001 --clear-groups";
-    let bind = |name| {
-        format!("{stranger} python3 -c \"import socket; socket.socket(socket.AF_UNIX).bind('$P/{name}')\"")
-    };
+    let bind =
+        |name| format!("python3 -c \"import socket; socket.socket(socket.AF_UNIX).bind('$P/{name}')\"");
     let attempts = [home, other].map(|node| {
         [
             (node, bind("n1/worker/new")),
             (node, bind("any/worker/new")),
-            (node, format!("{stranger} rm -f $P/n1/worker/mine")),
+            (node, "rm -f $P/n1/worker/mine".to_owned()),
         ]
     });
     for (node, script) in
-        attempts.into_iter().flatten().chain([(other, format!("{stranger} tee $P/n1/worker/in <<< ''"))])
+        attempts.into_iter().flatten().chain([(other, "tee $P/n1/worker/in <<< ''".to_owned())])
     {
-        let (_, said) = end(start_as(User::Root, node, &script));
+        let (_, said) = end(start_as(User::Colleague, node, &script));
         assert!(said.contains("Permission denied"), "{script}: {said}");
     }
     assert!(end(start(other, "cat $P/n1/worker/in")).1.contains("Permission denied"));

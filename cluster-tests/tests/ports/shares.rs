@@ -1,10 +1,12 @@
 //! One user reaches a limit, or blocks a close, and other users do not notice.
 
-use cluster_tests::lab::{LabNode, Running, User, resume, suspend};
+use cluster_tests::lab::{LabNode, Running, resume, suspend};
 use cluster_tests::support::{restart, wait_for};
 use serde_json::Value;
 
-use crate::ground::{PORTS, await_event, await_port, await_word, end, lab, output, said, start, start_as};
+use crate::ground::{
+    PORTS, await_event, await_port, await_word, end, lab, output, said, start, start_as_uid,
+};
 
 pub(crate) fn lingering_sockets() {
     let lab = lab(2);
@@ -26,7 +28,7 @@ pub(crate) fn lingering_sockets() {
     await_event(other, "a datagram to port n1/worker/datagrams is lost");
     let script =
         "homing nodes >/dev/null && homing port ls >/dev/null && homing port call n1/worker/echo fine";
-    let (code, reply) = end(start_by(1001, other, script));
+    let (code, reply) = end(start_as_uid(1001, other, script));
     assert_eq!((code, reply.trim()), (0, "fine"));
 }
 
@@ -59,13 +61,13 @@ pub(crate) fn connections() {
     let (count, _asker) = greedy(1000, home, "ask_all n1/node/time");
     assert_eq!(count, 32);
     await_event(home, "worker has 32 of them open");
-    assert!(end(start_by(1001, home, "homing port call /node/n1/time")).1.contains("unix_ms"));
+    assert!(end(start_as_uid(1001, home, "homing port call /node/n1/time")).1.contains("unix_ms"));
 
     let _first = greedy(1001, other, "connect_all n1/worker/hold 2000");
     await_event(other, " has 2000 connections and rights to other nodes");
     let _second = greedy(1002, other, "connect_all n1/worker/hold 1000");
     await_event(other, "1002 has 1000 connections and rights to n1");
-    let (code, client) = end(start_by(1003, other, "homing port call n1/worker/echo ''"));
+    let (code, client) = end(start_as_uid(1003, other, "homing port call n1/worker/echo ''"));
     assert!(code == 0 && client.starts_with("n2/"), "{client}");
 }
 
@@ -75,11 +77,11 @@ pub(crate) fn privacy() {
     let _server = play(1000, home, "hold n1/worker/hold");
     await_port(other, "n1/worker/hold");
     let connect = "import socket, time; c = socket.socket(socket.AF_UNIX); c.connect('$P/n1/worker/hold'); print(c.recv(1)); time.sleep(999)";
-    let clients = [1001, 1002].map(|uid| start_by(uid, other, &format!("python3 -c \"{connect}\"")));
+    let clients = [1001, 1002].map(|uid| start_as_uid(uid, other, &format!("python3 -c \"{connect}\"")));
     clients.iter().for_each(|client| await_word(client, "!"));
     for (uid, sees_server, clients) in [(0, true, 2), (1000, true, 2), (1001, true, 1), (1003, false, 0)] {
         let json = |verb| -> Value {
-            serde_json::from_str(&end(start_by(uid, other, &format!("homing {verb} --json"))).1).unwrap()
+            serde_json::from_str(&end(start_as_uid(uid, other, &format!("homing {verb} --json"))).1).unwrap()
         };
         let port = &json("port ls")["ports"][0];
         assert_eq!(
@@ -99,9 +101,9 @@ pub(crate) fn udp_ports() {
     restart(&lab, 1..=1, &["--ports", "7750-7755"], &[]);
     let mut programs = Vec::new();
     let mut send = |uid, from, to| {
-        let program = start_by(uid, lab.node(from), "sh -c 'echo ready; read line'");
+        let program = start_as_uid(uid, lab.node(from), "sh -c 'echo ready; read line'");
         await_word(&program, "ready");
-        let outcome = end(start_by(uid, lab.node(from), &format!("homing move {} {to}", program.pid())));
+        let outcome = end(start_as_uid(uid, lab.node(from), &format!("homing move {} {to}", program.pid())));
         programs.push(program);
         outcome
     };
@@ -112,8 +114,8 @@ pub(crate) fn udp_ports() {
         assert!(code != 0 && refusal.contains("worker has 2 families"), "{refusal}");
     }
     assert_eq!(send(1001, 1, "n2").0, 0);
-    for program in [&programs[0], &programs[4]] {
-        lab.node(1).homing(&["move", &program.pid().to_string(), "home"]).unwrap();
+    for (uid, program) in [(1000, &programs[0]), (1001, &programs[4])] {
+        assert_eq!(end(start_as_uid(uid, lab.node(1), &format!("homing move {} home", program.pid()))).0, 0);
     }
     let again = format!("homing move {} n2", programs[2].pid());
     wait_for("the ports of the families that are back", || end(start(lab.node(1), &again)).0 == 0);
@@ -121,16 +123,7 @@ pub(crate) fn udp_ports() {
 
 /// Runs a function of `shares.py`.
 fn play(uid: u32, node: &LabNode, role: &str) -> Running {
-    start_by(uid, node, &format!("python3 -S /tmp/shares.py {role}"))
-}
-
-/// Runs a command as any user. Nothing is written to its standard input, and that stays open.
-fn start_by(uid: u32, node: &LabNode, command: &str) -> Running {
-    let command = command.replace('\'', r"'\''");
-    let exec = if command.contains("&&") { "" } else { "exec" };
-    let script =
-        format!("exec setpriv --reuid {uid} --regid {uid} --clear-groups bash -c '{exec} {command}'");
-    start_as(User::Root, node, &script)
+    start_as_uid(uid, node, &format!("python3 -S /tmp/shares.py {role}"))
 }
 
 fn await_file(node: &LabNode, port: &str) {

@@ -3,11 +3,11 @@
 use std::io::Write;
 use std::path::Path;
 
-use cluster_tests::lab::{LabNode, Running, User};
+use cluster_tests::lab::LabNode;
 use cluster_tests::support::{restart, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::ground::{PORTS, await_event, await_port, await_word, end, lab, output, start, start_as};
+use crate::ground::{PORTS, await_event, await_port, await_word, end, lab, output, start, start_as_uid};
 
 /// A stopped agent keeps a listing stale for as long as the test needs it.
 pub(crate) fn fifos_of_others() {
@@ -17,7 +17,8 @@ pub(crate) fn fifos_of_others() {
     let mut victim = start_as_uid(
         STRANGER,
         home,
-        "mkdir -m 700 private; mkfifo -m 600 private/{in,a.out} $P/n1/worker/shared/theirs.out
+        "cd $(homing port dir) || exit
+        mkdir -m 700 private; mkfifo -m 600 private/{in,a.out} $P/n1/worker/shared/theirs.out
         exec 3<> private/in 4<> private/a.out 5<> $P/n1/worker/shared/theirs.out
         echo secret >&4; echo secret >&5; echo ready; read; echo nothing >&3; head -1 <&3",
     );
@@ -53,7 +54,7 @@ pub(crate) fn stopped_worker() {
     let (code, worker) =
         end(start_as_uid(STRANGER, other, "p=$(pgrep -u $UID -x homing-port) && kill -STOP $p && echo $p"));
     assert_eq!(code, 0, "{worker}");
-    let script = "python3 -c \"import socket, sys
+    let script = "cd $(homing port dir) && python3 -c \"import socket, sys
 all = [socket.create_server('p%d' % n, family=socket.AF_UNIX) for n in range(8)]
 print('ready'); sys.stdin.read()\"";
     let more = start_as_uid(STRANGER, home, script);
@@ -74,7 +75,9 @@ pub(crate) fn shares_of_names() {
     let node = lab.node(1);
     let count = |user: &str| output(node, "homing port ls").matches(&format!("n1/{user}/")).count();
     let fill = |count: usize| {
-        format!("python3 -c \"import os; [os.mknod('s%d' % n, 0o140600) for n in range({count})]\"")
+        format!(
+            "cd $(homing port dir) && python3 -c \"import os; [os.mknod('s%d' % n, 0o140600) for n in range({count})]\""
+        )
     };
     let succeeds = |uid, script: &str| assert_eq!(end(start_as_uid(uid, node, script)), (0, String::new()));
 
@@ -112,7 +115,11 @@ pub(crate) fn full_directory() {
     let node = lab.node(1);
     output(node, "homing port serve before --keep -- echo before");
     for fill in ["head -c 32M /dev/zero > big", "seq 4000 | xargs touch"] {
-        let (_, said) = end(start_as_uid(STRANGER, node, &format!("{{ {fill}; }} 2>&1 | tail -1")));
+        let (_, said) = end(start_as_uid(
+            STRANGER,
+            node,
+            &format!("cd $(homing port dir) && {{ {fill}; }} 2>&1 | tail -1"),
+        ));
         assert!(said.contains("No space left on device"), "{fill}: {said}");
     }
     restart(&lab, 1..=1, &[], &[]);
@@ -121,13 +128,6 @@ pub(crate) fn full_directory() {
         output(node, "homing port call n1/worker/before; homing port call n1/worker/after"),
         "before\nafter"
     );
-}
-
-/// Starts a script as a user who is not in `/etc/passwd`, in that user's directory of ports.
-pub(crate) fn start_as_uid(uid: u32, node: &LabNode, script: &str) -> Running {
-    let script = format!("cd $(homing port dir) || exit; {script}").replace('\'', "'\\''");
-    let line = format!("exec setpriv --reuid {uid} --regid {uid} --clear-groups bash -c '{script}'");
-    start_as(User::Root, node, &line)
 }
 
 fn exists(node: &LabNode, name: &str) -> bool {
