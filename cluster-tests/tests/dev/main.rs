@@ -1,14 +1,11 @@
 //! `homing dev`: nodes on this machine that come with one command and go without a trace.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
 use cluster_tests::harness::Tests;
 use cluster_tests::lab;
-use support::{Ground, eventually};
+use support::{Ground, assert_counting, assert_plain, eventually};
 use tempfile::TempDir;
 
 mod demo;
@@ -24,7 +21,7 @@ fn main() -> ExitCode {
         .on_namespaces("a_killed_keeper_is_noticed_and_cleaned_up_after", keeper_killed)
         .on_namespaces("agents_may_die", agents_may_die)
         .on_namespaces("an_agent_that_serves_already_is_left_alone", serving_agent_is_left_alone)
-        .on_namespaces("an_ordinary_user_has_ports", ports::for_every_user)
+        .on_namespaces("ordinary_users_have_ports", ports::for_every_user)
         .on_namespaces("without_root_it_says_so", without_root)
         .on_namespaces("the_demo_ends_at_its_time_limit", demo::ends_at_its_time_limit)
         .on_namespaces("q_ends_the_demo_with_its_output", top::q_ends_the_demo_with_its_output)
@@ -43,15 +40,14 @@ fn interrupted() {
     assert_eq!(listed, names);
     let interface = ground.interface();
     assert!(interface.exists(), "{}", interface.display());
-    let counter = ground.counter();
-    ground.move_to(&counter, "n2");
+    let counters = ground.counters_at("n2");
     dev.wait_for("moved n1 -> n2");
 
     dev.interrupt();
     assert_eq!(dev.finish(), 0, "{}", dev.said());
-    assert!(dev.said().contains(&format!("{} is home again from n2", counter.pid())), "{}", dev.said());
+    dev.assert_brought_home(&counters, "n2");
     ground.assert_nothing_left(&interface);
-    counter.assert_plain();
+    assert_plain(&counters);
 }
 
 fn a_second_one_is_refused() {
@@ -72,19 +68,17 @@ fn killed() {
     let ground = Ground::new();
     let mut first = ground.ready_dev(&["--nodes", "3"]);
     let interface = ground.interface();
-    let counter = ground.counter();
-    ground.move_to(&counter, "n3");
+    let counters = ground.counters_at("n3");
     let keeper = ground.pid_of("dev-keeper").unwrap();
     first.kill();
-    let before = counter.last();
-    assert!(eventually(|| counter.last() > before + 5), "it goes on at its node");
+    assert_counting(&counters);
     assert_eq!(ground.pid_of("dev-keeper"), Some(keeper));
 
     let mut next = ground.ready_dev(&["--nodes", "2"]);
-    assert!(next.said().contains(&format!("{} is home again from n3", counter.pid())), "{}", next.said());
+    next.assert_brought_home(&counters, "n3");
     assert_ne!(ground.pid_of("dev-keeper"), Some(keeper));
     assert_eq!(ground.nodes().len(), 2);
-    counter.assert_plain();
+    assert_plain(&counters);
     next.interrupt();
     assert_eq!(next.finish(), 0);
     ground.assert_nothing_left(&interface);
@@ -94,8 +88,7 @@ fn keeper_killed() {
     let ground = Ground::new();
     let mut first = ground.ready_dev(&["--nodes", "2"]);
     let interface = ground.interface();
-    let counter = ground.counter();
-    ground.move_to(&counter, "n2");
+    let _counters = ground.counters_at("n2");
     lab::kill(ground.pid_of("dev-keeper").unwrap());
     assert_eq!(first.finish(), 1);
     assert!(first.said().contains("the process that keeps the nodes has ended"), "{}", first.said());
@@ -112,8 +105,7 @@ fn agents_may_die() {
     let ground = Ground::new();
     let mut dev = ground.ready_dev(&["--nodes", "2"]);
     let interface = ground.interface();
-    let counter = ground.counter();
-    ground.move_to(&counter, "n2");
+    let counters = ground.counters_at("n2");
     let agents = || ground.pid_of("agent");
     while let Some(agent) = agents() {
         lab::kill(agent);
@@ -121,14 +113,13 @@ fn agents_may_die() {
     }
     dev.wait_for("the agent of n1 has ended");
     dev.wait_for("the agent of n2 has ended");
-    let before = counter.last();
-    assert!(eventually(|| counter.last() > before + 5), "it goes on at its node");
+    assert_counting(&counters);
 
     dev.interrupt();
     assert_eq!(dev.finish(), 0, "{}", dev.said());
-    assert!(dev.said().contains(&format!("{} is home again from n2", counter.pid())), "{}", dev.said());
+    dev.assert_brought_home(&counters, "n2");
     ground.assert_nothing_left(&interface);
-    counter.assert_plain();
+    assert_plain(&counters);
 }
 
 fn serving_agent_is_left_alone() {
@@ -157,14 +148,8 @@ fn serving_agent_is_left_alone() {
 }
 
 fn without_root() {
-    // The build directory may be closed to other users.
-    let directory = TempDir::new().unwrap();
-    fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
-    let homing = directory.path().join("homing");
-    fs::copy(lab::homing().unwrap(), &homing).unwrap();
-    let mut command = Command::new(&homing);
-    command.arg("dev").uid(NOBODY).gid(NOBODY).current_dir("/");
-    let output = command.env("HOMING_RUN_DIR", directory.path().join("run")).output().unwrap();
+    let ground = Ground::new();
+    let output = ground.command_of(NOBODY, &["dev"]).output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(4), "{said}");
     assert!(said.contains("only root may") && said.contains("sudo homing dev"), "{said}");

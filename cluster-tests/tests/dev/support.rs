@@ -1,8 +1,12 @@
 //! A `homing dev` with a run directory of its own, and what is left of it.
+//!
+//! `dev` runs as root, as it must. Other verbs and the programs run as two ordinary users.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,11 +16,21 @@ use tempfile::TempDir;
 /// Where the nodes of one test are. Several `homing dev` can come and go there.
 pub(crate) struct Ground {
     directory: TempDir,
+    /// A `homing` that all users may run.
+    program: PathBuf,
 }
 
 impl Ground {
     pub(crate) fn new() -> Ground {
-        Ground { directory: TempDir::with_prefix("homing-dev-").unwrap() }
+        let directory = TempDir::with_prefix("homing-dev-").unwrap();
+        fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
+        let mut program = lab::homing().unwrap();
+        // The build directory may be closed to other users.
+        if program.ancestors().any(|path| path.metadata().unwrap().permissions().mode() & 0o001 == 0) {
+            program = directory.path().join("homing");
+            fs::copy(lab::homing().unwrap(), &program).unwrap();
+        }
+        Ground { directory, program }
     }
 
     pub(crate) fn directory(&self) -> &Path {
@@ -44,36 +58,32 @@ impl Ground {
         dev
     }
 
-    /// Runs a verb to its end.
-    pub(crate) fn homing(&self, args: &[&str]) -> Output {
-        let [verb, rest @ ..] = args else { panic!("no verb") };
-        self.command(verb).args(rest).output().unwrap()
+    /// A command of a user who is not in `/etc/passwd`.
+    pub(crate) fn command_of(&self, uid: u32, args: &[&str]) -> Command {
+        let mut command = Command::new(&self.program);
+        command.args(args).uid(uid).gid(uid).current_dir("/").stdin(Stdio::null());
+        command.env("HOMING_RUN_DIR", self.run_dir()).env_remove("HOMING_SOCKET");
+        command
     }
 
-    /// Starts a program as a user would: it writes a number a few times a second, for ever.
-    pub(crate) fn counter(&self) -> Counter {
-        let log = self.directory.path().join("counted");
-        let mut command = self.command("run");
-        command.args([
-            "--",
-            "perl",
-            "-e",
-            "$| = 1; for (1 .. 100_000) { print \"$_\\n\"; select(undef, undef, undef, 0.02) }",
-        ]);
-        let child = command.stdout(File::create(&log).unwrap()).spawn().unwrap();
-        let counter = Counter { child, log };
-        assert!(eventually(|| counter.last() > 0), "it does not count");
-        counter
-    }
-
-    pub(crate) fn move_to(&self, counter: &Counter, node: &str) {
-        let moved = self.homing(&["move", &counter.pid().to_string(), node]);
-        assert!(moved.status.success(), "{}", String::from_utf8_lossy(&moved.stderr));
+    /// Each of the [`USERS`] starts a program that writes a number a few times a second, for ever, and moves it to a node.
+    pub(crate) fn counters_at(&self, node: &str) -> [Counter; 2] {
+        for_both(|uid| {
+            let log = self.directory.path().join(format!("counted-{uid}"));
+            let script = "$| = 1; for (1 .. 100_000) { print \"$_\\n\"; select(undef, undef, undef, 0.02) }";
+            let mut command = self.command_of(uid, &["run", "--", "perl", "-e", script]);
+            let child = command.stdout(File::create(&log).unwrap()).spawn().unwrap();
+            let counter = Counter { child, log };
+            assert!(eventually(|| counter.last() > 0), "it does not count");
+            let moved = self.command_of(uid, &["move", &counter.pid().to_string(), node]).output().unwrap();
+            assert!(moved.status.success(), "{}", String::from_utf8_lossy(&moved.stderr));
+            counter
+        })
     }
 
     /// The names and states of the nodes, as the first agent lists them.
     pub(crate) fn nodes(&self) -> Vec<(String, String)> {
-        let listed = self.homing(&["nodes", "--json"]);
+        let listed = self.command_of(USERS[0], &["nodes", "--json"]).output().unwrap();
         let view: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap_or_default();
         let rows = view["nodes"].as_array().cloned().unwrap_or_default();
         let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
@@ -158,6 +168,14 @@ impl Dev {
         assert!(said && self.said().contains(words), "it did not say `{words}`: {}", self.said());
     }
 
+    /// Asserts that it has reported the return of these programs.
+    pub(crate) fn assert_brought_home(&self, counters: &[Counter], from: &str) {
+        for counter in counters {
+            let words = format!("{} is home again from {from}", counter.pid());
+            assert!(self.said().contains(&words), "{}", self.said());
+        }
+    }
+
     /// As Ctrl-C does.
     pub(crate) fn interrupt(&self) {
         signal(self.pid(), "INT");
@@ -204,10 +222,8 @@ impl Counter {
         counted.lines().last().and_then(|line| line.parse().ok()).unwrap_or(0)
     }
 
-    /// Asserts that it goes on counting, here, without a tracer, and never missed a number.
-    pub(crate) fn assert_plain(&self) {
-        let before = self.last();
-        assert!(eventually(|| self.last() > before + 5), "it stands at {before}");
+    /// Asserts that it is here, without a tracer, and never missed a number.
+    fn assert_plain(&self) {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
         assert!(status.contains("TracerPid:\t0\n"), "{status}");
         let counted = fs::read_to_string(&self.log).unwrap();
@@ -223,6 +239,27 @@ impl Drop for Counter {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// Asserts that these programs go on counting, wherever they are.
+pub(crate) fn assert_counting(counters: &[Counter; 2]) {
+    for (counter, before) in counters.iter().zip(counters.each_ref().map(Counter::last)) {
+        assert!(eventually(|| counter.last() > before + 5), "it stands at {before}");
+    }
+}
+
+/// Asserts that these programs go on counting, and that each [is plain](Counter::assert_plain).
+pub(crate) fn assert_plain(counters: &[Counter; 2]) {
+    assert_counting(counters);
+    counters.iter().for_each(Counter::assert_plain);
+}
+
+/// Runs a scenario for both [`USERS`] at once.
+pub(crate) fn for_both<T: Send>(scenario: impl Fn(u32) -> T + Sync) -> [T; 2] {
+    let scenario = &scenario;
+    thread::scope(|scope| {
+        USERS.map(|uid| scope.spawn(move || scenario(uid))).map(|user| user.join().unwrap())
+    })
 }
 
 pub(crate) fn signal(pid: u32, name: &str) {
@@ -241,6 +278,8 @@ pub(crate) fn eventually(mut condition: impl FnMut() -> bool) -> bool {
     }
     true
 }
+
+pub(crate) const USERS: [u32; 2] = [4242, 4243];
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
