@@ -1,4 +1,4 @@
-//! What a body is, and may do, at its guest.
+//! Tests of the UID of a body, the count of its effects, and its mappings when it is confined.
 
 use std::fs;
 use std::io::Write;

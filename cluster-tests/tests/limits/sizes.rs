@@ -43,9 +43,11 @@ pub(crate) fn family(ground: Ground) {
 pub(crate) fn pins(ground: Ground) {
     let lab = cluster(ground, 1);
     let (node, homing) = (lab.node(1), homing().unwrap());
-    let script = r#"for _ in {1..1024}; do sleep 1000 & "$0" pin -q $! || exit; done; echo pinned; wait"#;
+    let script = r#"for _ in {1..1024}; do sleep 10000 & "$0" pin -q $! || exit; printf .; done; wait"#;
     let crowd = node.exec(&Program::new("bash").args(&["-c", script, &homing.to_string_lossy()])).unwrap();
-    crowd.wait_for_output(4 * PATIENCE, |output| output == b"pinned\n").unwrap();
+    for pinned in 1..=1024 {
+        crowd.wait_for_output(PATIENCE, |output| output.len() >= pinned).unwrap();
+    }
     let _run = node.start_homing_as(User::Colleague, &["run", "--", "sleep", "1000"]).unwrap();
     wait_for("the other user's run in ps", || node.homing(&["ps"]).unwrap().text().contains("colleague"));
 }
