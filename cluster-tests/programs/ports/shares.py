@@ -37,6 +37,16 @@ def hold(name):
             pass
 
 
+def serve_groups(directory):
+    """Has one port for each of its groups."""
+    listeners = []
+    for gid in os.getgroups():
+        listeners.append(bound(f"{directory}/g{gid}", socket.SOCK_STREAM))
+        os.chown(port.ROOT / directory / f"g{gid}", -1, gid)
+        listeners[-1].listen()
+    input()
+
+
 def connect_all(name, share):
     """Opens as many connections as its share has, and one more that has to wait."""
     ends = [unix() for _ in range(int(share) + 1)]

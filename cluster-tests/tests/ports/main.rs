@@ -14,6 +14,7 @@ mod flows;
 mod ground;
 mod names;
 mod shares;
+mod stalls;
 mod users;
 mod ways;
 
@@ -55,6 +56,13 @@ fn main() -> ExitCode {
         )
         .on_namespaces("users_at_their_share_of_connections_leave_some_for_others", shares::connections)
         .on_namespaces("users_at_their_share_of_udp_ports_leave_some_for_others", shares::udp_ports)
+        .on_namespaces("users_at_their_share_of_workers_leave_some_for_others", shares::workers)
+        .on_namespaces("a_locked_pipe_stalls_no_other_user", stalls::locked_pipes)
+        .on_namespaces("blocked_closes_stall_no_other_user", stalls::blocked_closes)
+        .on_namespaces(
+            "a_link_to_a_silent_file_system_stalls_no_other_user",
+            stalls::link_to_a_silent_file_system,
+        )
         .on_namespaces("users_do_not_see_the_programs_at_the_ports_of_others", shares::privacy)
         .on_namespaces("flows_of_every_kind_are_shown", flows::of_every_kind)
         .on_namespaces("what_cannot_cross_resets_and_is_told", faults::refusals)

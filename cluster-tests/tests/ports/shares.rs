@@ -1,11 +1,11 @@
 //! One user reaches a limit, or blocks a close, and other users do not notice.
 
-use cluster_tests::lab::{LabNode, Running, resume, suspend};
+use cluster_tests::lab::{LabNode, Running, User, resume, suspend};
 use cluster_tests::support::{restart, wait_for};
 use serde_json::Value;
 
 use crate::ground::{
-    PORTS, await_event, await_port, await_word, end, lab, output, said, start, start_as_uid,
+    PORTS, await_event, await_port, await_word, end, lab, output, said, start, start_as, start_as_uid,
 };
 
 pub(crate) fn lingering_sockets() {
@@ -69,6 +69,25 @@ pub(crate) fn connections() {
     await_event(other, "1002 has 1000 connections and rights to n1");
     let (code, client) = end(start_as_uid(1003, other, "homing port call n1/worker/echo ''"));
     assert!(code == 0 && client.starts_with("n2/"), "{client}");
+}
+
+/// The mirror of each port needs a worker with that port's group.
+pub(crate) fn workers() {
+    let lab = lab(2);
+    let (home, other) = (lab.node(1), lab.node(2));
+    let groups = "setpriv --reuid 1001 --regid 1001 --groups $(seq -s, 30000 30064)";
+    let _server = start_as(
+        User::Root,
+        home,
+        &format!("exec {groups} python3 -S /tmp/shares.py serve_groups n1/colleague"),
+    );
+    await_event(other, "colleague has 64 homing-port processes here");
+    output(home, "homing port serve echo --keep -- cat");
+    await_port(other, "n1/worker/echo");
+    assert_eq!(
+        output(other, "homing port call n1/worker/echo fine; echo; pgrep -cu 1001 homing-port"),
+        "fine\n64"
+    );
 }
 
 pub(crate) fn privacy() {
