@@ -176,6 +176,7 @@ impl Staging {
             let half = size / 2 / PAGE * PAGE;
             if half == 0 {
                 remote.must("moving staged memory", libc::SYS_mremap, args)?;
+                continue;
             }
             parts.push((offset, half));
             parts.push((offset + half, size - half));
