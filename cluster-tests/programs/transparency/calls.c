@@ -15,6 +15,7 @@
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/uio.h>
+#include <sys/utsname.h>
 
 static char buffer[MIB] __attribute__((aligned(PAGE)));
 
@@ -326,6 +327,22 @@ CASE(protected_anonymous_arguments)
 {
     station();
     use_with_each_protection(ANONYMOUS_OVER_FILE);
+}
+
+/* The mapping of a page under MADV_GUARD_INSTALL still shows as writable. Linux reports such pages since 6.16. */
+CASE(guard_page_arguments)
+{
+    char *pages = memory(2 * PAGE, MAP_PRIVATE);
+    int file = open("/usr/bin/bash", O_RDONLY);
+    struct utsname system;
+
+    NEED(munmap(pages + PAGE, PAGE) == 0 && uname(&system) == 0);
+    station();
+    if (strverscmp(system.release, "6.16") < 0)
+        return;
+    NEED(madvise(pages, PAGE, 102) == 0);
+    use_as_argument(pages);
+    SHOW(outcome(pread(file, pages + 100, PAGE, 0)));
 }
 
 struct pending_read {

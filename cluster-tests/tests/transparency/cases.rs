@@ -36,6 +36,7 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("buffer_that_ends_early", ComesHome("uname with a partly inaccessible buffer in argument 1")),
     ("protected_arguments", Moves),
     ("protected_anonymous_arguments", Moves),
+    ("guard_page_arguments", Moves),
     ("buffer_that_is_protected_during_a_call", Moves),
     ("memory_policy_without_nodes", Moves),
     ("memory_policy_with_nodes", ComesHome("mbind with mode 2, flags 0x0")),

@@ -246,6 +246,7 @@ impl Guest {
             pidfd: Rc::new(pidfd),
             memory: Rc::new(memory),
             maps: OnceCell::new(),
+            pagemap: OnceCell::new(),
             reports: Arc::clone(&reports),
             vdso: process.vdso.clone(),
             special: process.special.clone(),

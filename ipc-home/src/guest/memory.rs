@@ -21,6 +21,7 @@ pub(super) struct View<'a> {
     outer: u32,
     file: &'a File,
     maps: Option<&'a File>,
+    pagemap: Option<&'a File>,
     uffd: BorrowedFd<'a>,
     from_home: &'a [Range<u64>],
     missing: Cell<Option<u64>>,
@@ -32,6 +33,7 @@ impl<'a> View<'a> {
             outer: process.outer,
             file: &process.memory,
             maps: process.maps(),
+            pagemap: process.pagemap(),
             uffd: process.reports.uffd(),
             from_home: &process.from_home,
             missing: Cell::new(None),
@@ -89,7 +91,7 @@ impl<'a> View<'a> {
     fn absent(&self, addr: u64, len: usize) -> Fault {
         if let Some(page) = self.first_absent(addr, addr.saturating_add(len as u64))
             && self.is_from_home(page, page + PAGE)
-            && !protection::is_guard(self.outer, page)
+            && protection::first_guard(self.pagemap, page..page + PAGE).is_none()
         {
             self.missing.set(Some(page));
         }
@@ -114,6 +116,7 @@ impl Memory for View<'_> {
     fn room(&self, addr: u64, len: u64) -> Result<u64, Fault> {
         let Some(end) = addr.checked_add(len) else { return Ok(0) };
         let end = self.writable_end(addr, end).min(end);
+        let end = protection::first_guard(self.pagemap, addr..end).map_or(end, |guard| guard.max(addr));
         // What comes back is written without waiting, so all pages must be there before.
         if self.is_from_home(addr, end)
             && let Some(page) = self.first_absent(addr, end)

@@ -158,6 +158,7 @@ impl Guest {
             pidfd: Rc::new(body.vessel.pidfd),
             memory: Rc::new(body.vessel.memory),
             maps: OnceCell::new(),
+            pagemap: OnceCell::new(),
             reports: Arc::new(body.vessel.reports),
             vdso: body.vessel.vdso,
             special: image.layout.special.clone(),

@@ -59,11 +59,8 @@ pub(super) fn scan(pid: u32, range: Range<u64>, access: Access) -> Option<u64> {
     Some(at.min(range.end))
 }
 
-/// Whether a page faults because of `MADV_GUARD_INSTALL`, which its mapping does not show.
-pub(super) fn is_guard(pid: u32, page: u64) -> bool {
-    let query = pagemap::Query { any_of: pagemap::guard(), ..pagemap::Query::default() };
-    query.any_of != 0
-        && File::open(format!("/proc/{pid}/pagemap")).is_ok_and(|file| {
-            pagemap::scan(&file, page, page + PAGE, query).is_ok_and(|found| !found.is_empty())
-        })
+/// Returns the first page in `range` that faults because of `MADV_GUARD_INSTALL`, which its mapping does not show.
+pub(super) fn first_guard(pagemap: Option<&File>, range: Range<u64>) -> Option<u64> {
+    let pagemap = pagemap.filter(|_| !range.is_empty())?;
+    pagemap::first_guard(pagemap, range.start & !(PAGE - 1), range.end.checked_next_multiple_of(PAGE)?)
 }

@@ -37,6 +37,8 @@ pub struct BodyProcess {
     pub memory: Rc<File>,
     /// `/proc/OUTER/maps`, once it was needed.
     pub(super) maps: OnceCell<Option<File>>,
+    /// `/proc/OUTER/pagemap`, opened on first use.
+    pub(super) pagemap: OnceCell<Option<File>>,
     /// What the kernel says of its memory.
     pub reports: Arc<Reports>,
     /// Where its threads must not be stopped.
@@ -69,6 +71,12 @@ impl BodyProcess {
     /// What the kernel is asked about its mappings with.
     pub(super) fn maps(&self) -> Option<&File> {
         self.maps.get_or_init(|| File::open(format!("/proc/{}/maps", self.outer)).ok()).as_ref()
+    }
+
+    /// Returns the file that shows guard pages, or `None` if the kernel does not report them.
+    pub(super) fn pagemap(&self) -> Option<&File> {
+        let open = || File::open(format!("/proc/{}/pagemap", self.outer)).ok();
+        self.pagemap.get_or_init(|| (migration::sys::pagemap::guard() != 0).then(open).flatten()).as_ref()
     }
 
     /// How its mappings are read.

@@ -197,7 +197,7 @@ pub(super) fn prepare(
 }
 
 /// Most systems give a process 1,024 descriptors and let it have more. An agent holds one for each warden, and a warden
-/// four for each process of its family.
+/// five for each process of its family.
 fn have_descriptors() {
     let given = getrlimit(Resource::Nofile);
     let wanted = given.maximum.map_or(DESCRIPTORS, |most| most.min(DESCRIPTORS));

@@ -77,7 +77,11 @@ impl<M: Memory> Gather<'_, M> {
             return Ok(vector::reserve(&mut self.layout, to, filled, When::Success)?.0);
         }
         let to = vector::cut(&to, 0, usable);
-        let (spot, _) = vector::put(&mut self.layout, self.memory, &to)?;
+        let (spot, readable) = vector::put(&mut self.layout, self.memory, &to)?;
+        if let Some(first) = to.first().filter(|_| readable < usable) {
+            // Another thread has changed the mapping since it was checked, or the kernel does not report guard pages.
+            return Err(Fault { addr: first.addr }.into());
+        }
         self.layout.output(spot, to, Filled::Whole, When::Always);
         Ok(spot)
     }

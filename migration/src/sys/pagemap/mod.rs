@@ -104,16 +104,28 @@ struct ScanArg {
 /// The kernel's; as said at [`Query::protect`].
 pub fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Result<Vec<Region>, Errno> {
     if kernel::tracks_writes() {
-        scan_anew(pagemap, start, end, query)
+        scan_anew::<REGIONS_PER_CALL>(pagemap, start, end, query)
     } else {
         entries::scan(pagemap, start, end, query)
     }
 }
 
-fn scan_anew(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Result<Vec<Region>, Errno> {
+/// Returns the first guard page in `[start, end)`. Fast enough to run for every buffer of a forwarded call.
+#[must_use]
+pub fn first_guard(pagemap: &File, start: u64, end: u64) -> Option<u64> {
+    let query = Query { mask: GUARD, returned: GUARD, ..Query::default() };
+    Some(scan_anew::<1>(pagemap, start, end, query).ok()?.first()?.start)
+}
+
+fn scan_anew<const REGIONS: usize>(
+    pagemap: &File,
+    start: u64,
+    end: u64,
+    query: Query<'_>,
+) -> Result<Vec<Region>, Errno> {
     let mut found = Vec::new();
     let mut at = start;
-    let mut regions = [Region::default(); REGIONS_PER_CALL];
+    let mut regions = [Region::default(); REGIONS];
     while at < end {
         let mut arg = ScanArg {
             size: mem::size_of::<ScanArg>() as u64,
