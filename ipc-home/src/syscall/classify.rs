@@ -24,6 +24,10 @@ pub fn classify(nr: u32, args: &[u64; 6]) -> Class {
         Class::Special(Special::Clock) if gate(row.class).test(args) == Trap::Allow => Class::Local,
         Class::Special(Special::Policy) if is_local_policy(args) => Class::Local,
         Class::Special(Special::Policy) => Class::ComesHome(libc::ENOSYS),
+        Class::Special(Special::Arch) if gate(row.class).test(args) == Trap::Allow => Class::Local,
+        // A thread with a shadow stack could never leave its guest. Coming home instead would recall every program that
+        // starts away, where glibc asks for one by default; after this error it runs without.
+        Class::Special(Special::Arch) => Class::Refuse(libc::EINVAL),
         class => class,
     }
 }
@@ -142,6 +146,9 @@ pub fn gate(class: Class) -> Gate {
         Special::Usage => {
             Gate::Bits { arg: 0, mask: u32::MAX, value: CHILDREN, equal: Trap::Notify, other: Trap::Trace }
         }
+        Special::Arch => {
+            Gate::Bits { arg: 0, mask: !0xff, value: ARCH_SHSTK, equal: Trap::Notify, other: Trap::Allow }
+        }
         Special::Munmap => Gate::Number(Trap::Trace),
         Special::Clock => {
             Gate::Bits { arg: 0, mask: PROCESSOR_CLOCK, value: 0, equal: Trap::Allow, other: Trap::Notify }
@@ -172,5 +179,7 @@ const MAP_HUGETLB: u32 = 0x4_0000;
 const TIMER_ABSTIME: u32 = 1;
 /// A bit of every clock of processor time. The other clocks that have it are read through the vdso.
 const PROCESSOR_CLOCK: u32 = 2;
+/// `ARCH_SHSTK_ENABLE` and the other requests about shadow stacks, without their low byte.
+const ARCH_SHSTK: u32 = 0x5000;
 /// `RUSAGE_CHILDREN`, -1.
 const CHILDREN: u32 = u32::MAX;

@@ -3,7 +3,7 @@
 //! ```text
 //! architecture? ─other─> kill                  x32 bit? ─set─> kill (number -1: ENOSYS, as the kernel says)
 //! allowed by its number? ─yes─> allow          nothing but the number was looked at: the kernel caches this
-//! by number: allow, notify or trace; four calls look at an argument as well
+//! by number: allow, notify or trace; a few calls look at an argument as well
 //! ```
 //! No address is exempt. Calls that homing itself makes in a body are made while its tracer suspends the filter for the
 //! one thread that it holds; the body cannot.

@@ -180,6 +180,7 @@ pub(super) const fn can_be_forwarded(class: Class) -> bool {
             | Special::SigMask
             | Special::SigReturn
             | Special::Policy
+            | Special::Arch
             | Special::Clock
             | Special::Lock => false,
             Special::Exec

@@ -67,6 +67,8 @@ pub enum Special {
     Lock,
     /// Sets the NUMA policy of a range: at the guest if it names no node, since node numbers are home's.
     Policy,
+    /// At the guest, except that requests about shadow stacks fail as on a kernel without them (`arch_prctl`).
+    Arch,
     /// Runs at the guest and at home, home's result counts: a setting of the thread that both kernels need.
     Mirror,
 }

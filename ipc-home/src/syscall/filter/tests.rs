@@ -110,6 +110,23 @@ fn four_calls_depend_on_arguments() {
 }
 
 #[test]
+fn arch_prctl_is_refused_only_for_shadow_stacks() {
+    let code = filter();
+    let outcome = |option| {
+        let args = [option, 1, 0, 0, 0, 0];
+        (run(&code, &call(158, args)).0, classify(158, &args))
+    };
+    // The kernel ignores the high half.
+    for option in [0x5001, 0x5002, 0x5003, 0x5004, 0x5005, 0x1_0000_5001] {
+        assert_eq!(outcome(option), (RET_USER_NOTIF, Class::Refuse(libc::EINVAL)), "{option:#x}");
+    }
+    // `ARCH_SET_FS`, `ARCH_REQ_XCOMP_PERM`, and `ARCH_CET_STATUS` of glibc 2.36.
+    for option in [0x1002, 0x1023, 0x3001] {
+        assert_eq!(outcome(option), (RET_ALLOW, Class::Local), "{option:#x}");
+    }
+}
+
+#[test]
 fn classify_agrees_with_the_filter() {
     let code = filter();
     for row in calls() {

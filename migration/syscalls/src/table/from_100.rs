@@ -61,7 +61,7 @@ rows! {
     155 pivot_root       Home => World, Never, Once, Whole, [Path, Path];
     156 _sysctl          Refuse(ENOSYS);
     157 prctl            Special(Prctl) => PerCommand, Never, Once, Whole, [Val, ByCommand, Val, Val, Val];
-    158 arch_prctl       Local;
+    158 arch_prctl       Special(Arch);
     159 adjtimex         Home => World, Never, Once, Whole, [InOut(Bytes(208))];
     160 setrlimit        Home => Open, Never, Once, Whole, [Val, In(Bytes(16))];
     161 chroot           Home => World, Never, Once, Whole, [Path];
