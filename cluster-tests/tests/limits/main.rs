@@ -34,6 +34,11 @@ fn main() -> ExitCode {
         .on(Namespaces, "a_long_path_is_refused_and_the_513th_port_displaces_none", ports::names)
         .on(Namespaces, "cpu_time_timers_are_refused_before_the_move", refusals::timers)
         .on(Namespaces, "filters_of_threads_are_refused_before_the_move", refusals::filters)
+        .on(
+            Namespaces,
+            "a_move_that_fails_does_not_wait_for_the_clock_of_home",
+            memory::clock_and_failed_moves,
+        )
         .on(Namespaces, "a_family_is_taken_by_one_move_at_a_time", refusals::concurrent)
         .on(Namespaces, "a_process_that_ends_under_a_move_is_reported_as_ended", refusals::ended);
     if !is_full() {

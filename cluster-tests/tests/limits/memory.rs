@@ -1,7 +1,7 @@
 //! Memory and clocks that are not those of the usual small program.
 
 use cluster_tests::lab::{Ground, Lab, resume, usage};
-use cluster_tests::support::{PATIENCE, cluster, wait_for};
+use cluster_tests::support::{PATIENCE, cluster, restart, try_to_migrate, wait_for};
 
 use crate::subject::{Subject, suspended_warden};
 
@@ -51,4 +51,16 @@ pub(crate) fn clock(ground: Ground) {
     lab.start_distrustful(&[("HOMING_FAIL", "clocks:ahead 3")]).unwrap();
     let mut subject = Subject::start(&lab, "clock 0");
     ["n2", "home"].into_iter().for_each(|to| subject.go(&lab, to));
+}
+
+/// The move fails in its last step before the commit. Home's clock is behind for longer than the lab waits for a command.
+pub(crate) fn clock_and_failed_moves(ground: Ground) {
+    let lab = Lab::new(ground, 3).unwrap();
+    lab.start_distrustful(&[("HOMING_FAIL", "clocks:ahead 110")]).unwrap();
+    restart(&lab, 3..=3, &[], &[("HOMING_FAIL", "guest.accept:kill")]);
+    let mut subject = Subject::start(&lab, "clock 0");
+    subject.go(&lab, "n2");
+    assert!(try_to_migrate(&lab, subject.pid(), "n3").is_err());
+    assert_eq!(subject.ask("check"), "ok");
+    assert!(!lab.node(1).logs().contains("waiting for home's clocks"));
 }

@@ -16,7 +16,7 @@ use migration::process::remote::Remote;
 use migration::process::tracee::TraceError;
 use migration::sys::signal;
 use migration::travel::handoff::Digest;
-use migration::travel::image::ProcessImage;
+use migration::travel::image::{FamilyImage, ProcessImage};
 
 use super::HomeWarden;
 use super::openings::Openings;
@@ -74,10 +74,20 @@ impl HomeWarden {
             return Err(NOT_AS_SENT.to_owned());
         }
         cpu::check_registers(&family).map_err(describe)?;
-        self.agree(&family).await?;
+        self.check_deputies(&family).await?;
+        if self.wait_for_clocks().await? {
+            // Signals may have arrived meanwhile.
+            self.check_deputies(&family).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the deputies can take over the family's threads and signals.
+    async fn check_deputies(&mut self, family: &FamilyImage) -> Result<(), String> {
+        self.agree(family).await?;
         // One that were missing when the others are let go would stay behind, stopped.
         self.until_none("threads at home are not at hand", Deputy::absent).await?;
-        self.deputy.as_ref().ok_or("no deputies")?.check_room_for_signals(&family)
+        self.deputy.as_ref().ok_or("no deputies")?.check_room_for_signals(family)
     }
 
     pub(super) fn let_all_go(&mut self) -> Result<(), String> {

@@ -182,16 +182,17 @@ impl HomeWarden {
         let moving = self.under_way()?;
         moving.sent += sent;
         moving.family = family;
-        self.wait_for_clocks(number).await?;
         Ok(digest)
     }
 
     /// Keeps the family stopped until home's clocks, by which it will run next, have reached the time that it may have seen.
     ///
-    /// They fall behind the guest's by drift, and while home is suspended.
-    async fn wait_for_clocks(&mut self, number: u64) -> Result<(), String> {
-        let stopped_at = self.guests.get_mut(number).and_then(|guest| guest.stopped_at.take());
-        let Some(stopped_at) = stopped_at else { return Ok(()) };
+    /// They fall behind the guest's by drift, and while home is suspended. This is the last thing before the commit, so
+    /// that a move which fails does not wait. Returns whether it has waited.
+    pub(super) async fn wait_for_clocks(&mut self) -> Result<bool, String> {
+        let source = self.present().map(|guest| guest.number);
+        let stopped_at = source.and_then(|number| self.guests.get_mut(number)?.stopped_at.take());
+        let Some(stopped_at) = stopped_at else { return Ok(false) };
         let lead = stopped_at.lead_over(Clocks::now().map_err(describe)?);
         if lead > CLOCK_WAIT_MAX {
             tracing::warn!(
@@ -205,8 +206,9 @@ impl HomeWarden {
                 Ok(())
             };
             self.while_wanted(caught_up).await?;
+            return Ok(true);
         }
-        Ok(())
+        Ok(false)
     }
 
     /// The family becomes complete there.
@@ -224,6 +226,7 @@ impl HomeWarden {
         let accept = ToGuest::Accept { epoch, digest, family, transfer };
         self.guests.get(number).ok_or(GONE)?.send_large(accept)?;
         self.answer_of(number, Ask::Accept(epoch, digest)).await?;
+        self.wait_for_clocks().await?;
         Ok(())
     }
 
