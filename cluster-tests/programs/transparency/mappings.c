@@ -1,6 +1,8 @@
 /* What a mapping holds at home, and for how long. */
 #include "case.h"
 
+#include <linux/filter.h>
+#include <linux/seccomp.h>
 #include <sys/file.h>
 #include <sys/sendfile.h>
 #include <sys/stat.h>
@@ -212,6 +214,87 @@ CASE(sealed_memory_stays_read_only)
     station();
     char *mapped = map_and_close(file, PAGE, MAP_SHARED);
     NEED(*mapped == 'a' && mprotect(mapped, PAGE, READ_WRITE) == -1 && errno == EACCES);
+}
+
+static void refuse_writes(char *mapped)
+{
+    NEED(mprotect(mapped, PAGE, READ_WRITE) == -1 && errno == EACCES && *mapped == 'a');
+}
+
+/* The mapping is made at home, and the call at a second guest. */
+CASE(read_only_file_after_two_moves)
+{
+    create("data", 'a', PAGE);
+    char *mapped = map_and_close(open("data", O_RDONLY), PAGE, MAP_SHARED);
+    station();
+    station();
+    refuse_writes(mapped);
+}
+
+static void *refuse_writes_later(void *channel)
+{
+    char *mapped;
+
+    NEED(read(*(int *)channel, &mapped, sizeof mapped) == sizeof mapped);
+    refuse_writes(mapped);
+    return NULL;
+}
+
+/* The thread is older than the mapping. */
+CASE(read_only_file_that_was_mapped_away)
+{
+    pthread_t thread;
+    int channel[2];
+
+    create("data", 'a', PAGE);
+    NEED(pipe(channel) == 0 && pthread_create(&thread, NULL, refuse_writes_later, channel) == 0);
+    station();
+    char *mapped = map_and_close(open("data", O_RDONLY), PAGE, MAP_SHARED);
+    NEED(write(channel[1], &mapped, sizeof mapped) == sizeof mapped && pthread_join(thread, NULL) == 0);
+}
+
+/* More mappings than get a filter each, and the call in a child. */
+CASE(many_read_only_files)
+{
+    char *mapped;
+    pid_t child;
+
+    create("data", 'a', PAGE);
+    station();
+    for (int count = 0; count < 50; count++)
+        mapped = map_and_close(open("data", O_RDONLY), PAGE, MAP_SHARED);
+    if ((child = fork()) == 0)
+        refuse_writes(mapped), _exit(0);
+    reap(child);
+}
+
+CASE(memory_near_a_read_only_file_becomes_writable)
+{
+    create("data", 'a', PAGE);
+    EVERYWHERE {
+        char *room = memory(3 * PAGE, MAP_PRIVATE), *middle = room + PAGE;
+        int file = open("data", O_RDONLY);
+
+        NEED(mmap(middle, PAGE, PROT_READ, MAP_SHARED | MAP_FIXED, file, 0) == middle);
+        NEED(mprotect(room, PAGE, READ_WRITE) == 0 && mprotect(middle + PAGE, PAGE, READ_WRITE) == 0);
+        NEED(mprotect(room, 3 * PAGE, PROT_NONE) == 0 && mprotect(middle, 0, READ_WRITE) == 0);
+        NEED(mmap(middle, PAGE, PROT_READ, MAP_PRIVATE | MAP_FIXED, file, 0) == middle);
+        NEED(mprotect(room, 3 * PAGE, READ_WRITE) == 0 && ++*middle == 'b');
+        NEED(mmap(middle, PAGE, PROT_READ, MAP_SHARED | MAP_FIXED, file, 0) == middle);
+        NEED(mmap(middle, PAGE, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0) == middle);
+        NEED(mprotect(room, 3 * PAGE, READ_WRITE) == 0 && ++*middle == 1 && close(file) == 0);
+    }
+}
+
+/* With the flags that homing uses for its own further filters. */
+CASE(filter_for_all_threads)
+{
+    struct sock_filter allow = BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW);
+    struct sock_fprog program = {1, &allow};
+    int flags = SECCOMP_FILTER_FLAG_TSYNC | SECCOMP_FILTER_FLAG_TSYNC_ESRCH;
+
+    station();
+    SHOW(outcome(syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, flags, &program)));
 }
 
 /* The headers of SSSD's and nscd's caches, as far as their libraries check them before each lookup. */

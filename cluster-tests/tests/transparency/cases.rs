@@ -58,6 +58,11 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("counters_of_a_java_machine", Moves),
     ("errors_of_mmap", Moves),
     ("sealed_memory_stays_read_only", Moves),
+    ("read_only_file_after_two_moves", ComesHome("mprotect of a shared file mapping")),
+    ("read_only_file_that_was_mapped_away", ComesHome("mprotect of a shared file mapping")),
+    ("many_read_only_files", ComesHome("mprotect of a shared file mapping")),
+    ("memory_near_a_read_only_file_becomes_writable", Moves),
+    ("filter_for_all_threads", ComesHome("seccomp")),
     // memory.c
     ("file_that_others_write", ComesHome("a mapped file that others write")),
     ("own_memory_as_a_file", ComesHome("/proc/self/mem")),

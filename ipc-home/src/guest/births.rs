@@ -254,6 +254,7 @@ impl Guest {
             listener: Rc::clone(&process.listener),
             from_home: process.from_home.clone(),
             sharing: process.sharing.clone(),
+            read_only: process.read_only.clone(),
             borrows_memory: !own_memory,
             account: Account::default(),
             written: if own_memory { process.written.forked() } else { process.written.clone() },

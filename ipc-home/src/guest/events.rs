@@ -67,8 +67,13 @@ impl Guest {
             return wait_for_home(task, &registers);
         }
         let row = u32::try_from(registers.orig_rax).ok().and_then(row);
-        let Some(Class::Special(special)) = row.map(|row| row.class) else {
-            return running(task.resume(Resume::Cont, 0));
+        let special = match row.map(|row| (row.name, row.class)) {
+            Some((_, Class::Special(special))) => special,
+            Some((name, Class::ComesHome(errno))) => {
+                return self.trap_at_home(tid, task, &registers, (name, errno));
+            }
+            Some(("mprotect", _)) => return self.make_writable(tid, task, &registers),
+            _ => return running(task.resume(Resume::Cont, 0)),
         };
         match special {
             Special::Mmap => self.map_file(tid, task, &registers),

@@ -136,7 +136,11 @@ impl Guest {
             let flags = PRIVATE | ANONYMOUS | FIXED;
             remote.must("mapping", libc::SYS_mmap, [addr, length, registers.rdx, flags, u64::MAX, 0])
         };
-        let watched = refused || done.is_ok() && self.watch(tid, addr, length);
+        let is_read_only = registers.r10 & SHARED != 0 && registers.rdx & WRITE == 0;
+        let watched = refused
+            || done.is_ok()
+                && self.watch(tid, addr, length)
+                && self.note_file_mapping(tid, &mut remote, addr..addr + length, is_read_only);
         // Whoever reads the body's memory for a move may have read here a moment ago, and that leaves pages of zeros.
         let clean = match &done {
             Ok(_) if !refused => {

@@ -35,6 +35,7 @@ mod memory;
 mod pressure;
 mod proc_files;
 mod protection;
+mod read_only;
 mod settle;
 mod signals;
 mod state;
@@ -45,6 +46,7 @@ mod unmapping;
 pub use effect::Effect;
 pub use homeward::Terms;
 pub use leave::Transfers;
+pub use read_only::ReadOnly;
 pub use state::BodyProcess;
 
 use std::cell::OnceCell;
@@ -166,6 +168,7 @@ impl Guest {
             listener: Rc::new(body.listener),
             from_home: home.map(|vma| vma.start..vma.end).collect(),
             sharing: shared.map(|vma| vma.start..vma.end).collect(),
+            read_only: ReadOnly::of(image),
             borrows_memory: false,
             account,
             written: SharedWritten::default(),

@@ -22,6 +22,7 @@ use migration::vdso::Vdso;
 use super::answers::is_restart;
 use super::direct::Progress;
 use super::fetches::Fetches;
+use super::read_only::ReadOnly;
 use super::stepping::Stepping;
 use crate::protocol::FileClass;
 use crate::syscall::marshal::{Scatter, Split};
@@ -53,6 +54,8 @@ pub struct BodyProcess {
     pub from_home: Vec<Range<u64>>,
     /// Ranges of memory that others may share; some may be unmapped by now.
     pub sharing: Vec<Range<u64>>,
+    /// File mappings that must not become writable.
+    pub(super) read_only: ReadOnly,
     /// Its memory is that of the process which made it.
     pub borrows_memory: bool,
     /// The processor time that this kernel does not count for it. That of each thread is with the thread.

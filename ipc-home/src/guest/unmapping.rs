@@ -57,7 +57,7 @@ impl Guest {
         self.unmap_at_home(tid, task, parts)
     }
 
-    fn is_forking(&self, tid: u32) -> bool {
+    pub(super) fn is_forking(&self, tid: u32) -> bool {
         let pid = self.threads.get(&tid).map(|thread| thread.pid);
         self.threads.values().any(|thread| Some(thread.pid) == pid && thread.birth.is_some())
     }

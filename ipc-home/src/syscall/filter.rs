@@ -2,27 +2,41 @@
 //!
 //! ```text
 //! architecture? ─other─> kill                  x32 bit? ─set─> kill (number -1: ENOSYS, as the kernel says)
+//! mprotect(PROT_WRITE) near a read-only file mapping? ─yes─> trace
 //! allowed by its number? ─yes─> allow          nothing but the number was looked at: the kernel caches this
 //! by number: allow, notify or trace; a few calls look at an argument as well
 //! ```
 //! No address is exempt. Calls that homing itself makes in a body are made while its tracer suspends the filter for the
 //! one thread that it holds; the body cannot.
 
+use std::ops::Range;
+
+use migration::sys::seccomp::ALL_THREADS_FLAGS;
+
 use super::classify::{Gate, Trap, gate};
 use super::table::{NR_END, row};
 use super::vocabulary::Class;
 
 mod bpf;
+mod read_only;
 
 pub use bpf::Instruction;
 use bpf::{LEAVE, by_range, keep, land, load, return_value, skip_if_below, skip_if_equal, skip_unless_equal};
+pub use read_only::read_only_filter;
 
 /// The filter for a body.
 ///
 /// A trace action carries the call's number as its data.
 #[must_use]
 pub fn filter() -> Vec<Instruction> {
+    filter_for(&[])
+}
+
+/// The filter for a body that must not make these ranges writable.
+#[must_use]
+pub fn filter_for(read_only: &[Range<u64>]) -> Vec<Instruction> {
     let mut code = guard().to_vec();
+    code.extend(read_only::rule(read_only));
     let first =
         by_range(
             &runs(allowed_by_number),
@@ -85,6 +99,11 @@ fn runs<T: PartialEq>(meaning: impl Fn(u32) -> T) -> Vec<(u32, T)> {
 }
 
 fn gate_of(nr: u32) -> Gate {
+    if i64::from(nr) == libc::SYS_seccomp {
+        // The warden adds filters by injected calls, during which it cannot answer a notification.
+        let value = ALL_THREADS_FLAGS;
+        return Gate::Bits { arg: 1, mask: u32::MAX, value, equal: Trap::Trace, other: Trap::Notify };
+    }
     gate(row(nr).map_or(Class::Refuse(libc::ENOSYS), |row| row.class))
 }
 

@@ -32,6 +32,9 @@ pub enum Answer {
 /// one call be notified twice (measured), so it would be executed twice.
 pub const LISTENER_FLAGS: u64 = 1 << 3 | 1 << 5;
 
+/// `SECCOMP_FILTER_FLAG_TSYNC | SECCOMP_FILTER_FLAG_TSYNC_ESRCH`: a further filter is for all threads, or the call fails.
+pub const ALL_THREADS_FLAGS: u32 = 1 | 1 << 4;
+
 /// `SECCOMP_SET_MODE_FILTER`.
 pub const SET_MODE_FILTER: u64 = 1;
 

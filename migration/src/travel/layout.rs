@@ -172,6 +172,18 @@ pub fn is_published_only(name: &str) -> bool {
         && parts.next().is_some_and(|directory| directory.starts_with("hsperfdata_"))
 }
 
+/// Returns the shared mappings of a process at home that are not writable. A process that is gone has none.
+#[must_use]
+pub fn read_only_ranges(pid: u32) -> Vec<Range<u64>> {
+    let is_read_only = |map: &MapLine| map.shared && map.protection & libc::PROT_WRITE.unsigned_abs() == 0;
+    procfs::maps(pid)
+        .unwrap_or_default()
+        .into_iter()
+        .filter(is_read_only)
+        .map(|map| map.start..map.end)
+        .collect()
+}
+
 /// An address at which `bytes` are free in the layout and likely to stay so: the same one is then used at every node.
 #[must_use]
 pub fn free_range(layout: &Layout, bytes: u64) -> Option<u64> {

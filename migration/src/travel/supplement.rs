@@ -1,7 +1,7 @@
 //! What belongs to a process beside its image. An image cannot grow, since earlier versions could not read it: this travels
 //! before it, as named facts, between wardens that know of supplements.
 
-use std::ops::Add;
+use std::ops::{Add, Range};
 
 use serde::{Deserialize, Serialize};
 use transport::Facts;
@@ -18,6 +18,8 @@ pub struct Supplement {
     pub limits: Option<Limits>,
     /// The kernel lets it use the tile registers of AMX, which a process has to ask for (arch_prctl(2)).
     pub may_use_tiles: bool,
+    /// Its shared mappings that are not writable. Only home sends them.
+    pub read_only: Vec<Range<u64>>,
 }
 
 /// Processor time that the kernel of the next node knows nothing of.
@@ -85,8 +87,9 @@ impl FamilyImage {
     #[must_use]
     pub fn supplements(&self) -> Vec<Facts> {
         let tell = |process: &ProcessImage| {
-            let Supplement { account, limits, may_use_tiles } = &process.supplement;
+            let Supplement { account, limits, may_use_tiles, read_only } = &process.supplement;
             let facts = Facts::default().with(PEAKS, &account.peaks).with(HINTS, &hints(&process.layout));
+            let facts = facts.with(READ_ONLY, read_only);
             facts.with(ACCOUNT, account).with(LIMITS, limits).with(TILES, may_use_tiles)
         };
         self.processes.iter().map(tell).collect()
@@ -99,6 +102,7 @@ impl FamilyImage {
                 account: facts.get(ACCOUNT).unwrap_or_default(),
                 limits: facts.get(LIMITS).unwrap_or_default(),
                 may_use_tiles: facts.get(TILES).unwrap_or_default(),
+                read_only: facts.get(READ_ONLY).unwrap_or_default(),
             };
             process.supplement.account.peaks = facts.get(PEAKS).unwrap_or_default();
             for (index, hints) in facts.get::<Vec<(u32, Hints)>>(HINTS).unwrap_or_default() {
@@ -120,6 +124,7 @@ const ACCOUNT: &str = "account";
 const HINTS: &str = "hints";
 const PEAKS: &str = "peaks";
 const LIMITS: &str = "limits";
+const READ_ONLY: &str = "read-only";
 const TILES: &str = "tiles";
 
 /// In a second.
@@ -134,8 +139,12 @@ mod tests {
     #[test]
     fn it_travels_beside_the_image_and_not_in_it() {
         let account = Account { away: Spent { user: 7, system: 3 }, ..Account::default() };
-        let supplement =
-            Supplement { account, limits: Limits::of(std::process::id()).ok(), may_use_tiles: true };
+        let supplement = Supplement {
+            account,
+            limits: Limits::of(std::process::id()).ok(),
+            may_use_tiles: true,
+            read_only: vec![0x1000..0x3000, 0x5000..0x6000],
+        };
         let sent = FamilyImage { processes: vec![ProcessImage { supplement, ..ProcessImage::default() }] };
         let mut bytes = Vec::new();
         wire::encode(&sent, &mut bytes).unwrap();

@@ -14,6 +14,15 @@ pub struct Instruction {
     pub k: u32,
 }
 
+impl Instruction {
+    /// Returns it as the kernel reads it.
+    #[must_use]
+    pub fn to_bytes(self) -> [u8; 8] {
+        let ([a, b], [c, d, e, f]) = (self.code.to_le_bytes(), self.k.to_le_bytes());
+        [a, b, self.jt, self.jf, c, d, e, f]
+    }
+}
+
 /// Loads a 32-bit word of `struct seccomp_data` into the accumulator.
 pub(super) const fn load(offset: u32) -> Instruction {
     Instruction { code: LD_W_ABS, jt: 0, jf: 0, k: offset }
@@ -43,6 +52,38 @@ pub(super) const fn skip_unless_equal(k: u32, count: u8) -> Instruction {
 pub(super) const fn skip_if_below(k: u32, count: u8) -> Instruction {
     Instruction { code: JGE_K, jt: 0, jf: count, k }
 }
+
+/// Skips `count` instructions unless the accumulator is below `k`.
+pub(super) const fn skip_unless_below(k: u32, count: u8) -> Instruction {
+    Instruction { code: JGE_K, jt: count, jf: 0, k }
+}
+
+/// Shifts the accumulator to the left.
+pub(super) const fn shift_left(bits: u32) -> Instruction {
+    Instruction { code: LSH_K, jt: 0, jf: 0, k: bits }
+}
+
+/// Shifts the accumulator to the right.
+pub(super) const fn shift_right(bits: u32) -> Instruction {
+    Instruction { code: RSH_K, jt: 0, jf: 0, k: bits }
+}
+
+/// Stores the accumulator in a scratch word.
+pub(super) const fn remember(word: u32) -> Instruction {
+    Instruction { code: ST, jt: 0, jf: 0, k: word }
+}
+
+/// Loads a scratch word into the accumulator.
+pub(super) const fn recall(word: u32) -> Instruction {
+    Instruction { code: LD_MEM, jt: 0, jf: 0, k: word }
+}
+
+/// Copies the accumulator to the index register.
+pub(super) const TO_X: Instruction = Instruction { code: 0x07, jt: 0, jf: 0, k: 0 };
+/// Adds the index register to the accumulator.
+pub(super) const ADD_X: Instruction = Instruction { code: 0x0c, jt: 0, jf: 0, k: 0 };
+/// Sets the bits of the index register in the accumulator.
+pub(super) const OR_X: Instruction = Instruction { code: 0x4c, jt: 0, jf: 0, k: 0 };
 
 /// Clears every bit of the accumulator that is not in `mask`.
 pub(super) const fn keep(mask: u32) -> Instruction {
@@ -93,3 +134,7 @@ pub(super) const JA: u16 = 0x05;
 pub(super) const JEQ_K: u16 = 0x15;
 pub(super) const JGE_K: u16 = 0x35;
 pub(super) const AND_K: u16 = 0x54;
+pub(super) const LSH_K: u16 = 0x64;
+pub(super) const RSH_K: u16 = 0x74;
+pub(super) const ST: u16 = 0x02;
+pub(super) const LD_MEM: u16 = 0x60;

@@ -1,4 +1,4 @@
-use super::bpf::{AND_K, JA, JEQ_K, JGE_K, LD_W_ABS, RET_K};
+use super::bpf::{ADD_X, AND_K, JA, JEQ_K, JGE_K, LD_MEM, LD_W_ABS, LSH_K, OR_X, RET_K, RSH_K, ST, TO_X};
 use super::*;
 use crate::syscall::classify::classify;
 use crate::syscall::table::calls;
@@ -27,6 +27,7 @@ fn run(code: &[Instruction], call: &Call) -> (u32, bool) {
         _ => panic!("offset {offset}: where a call comes from must not matter"),
     };
     let (mut a, mut at, mut read_more) = (0, 0, false);
+    let (mut x, mut scratch) = (0, [0; 16]);
     loop {
         let Instruction { code: operation, jt, jf, k } = code[at];
         at += 1;
@@ -40,6 +41,13 @@ fn run(code: &[Instruction], call: &Call) -> (u32, bool) {
             JEQ_K => at += branch(a == k),
             JGE_K => at += branch(a >= k),
             AND_K => a &= k,
+            LSH_K => a <<= k,
+            RSH_K => a >>= k,
+            ST => scratch[k as usize] = a,
+            LD_MEM => a = scratch[k as usize],
+            _ if operation == TO_X.code => x = a,
+            _ if operation == ADD_X.code => a += x,
+            _ if operation == OR_X.code => a |= x,
             RET_K => return (k, read_more),
             _ => panic!("unknown operation {operation:#x}"),
         }
@@ -168,6 +176,43 @@ fn few_calls_run_at_the_guest() {
     let by_number = |row: &&Row| run(&code, &call(row.nr, [0; 6])) == (RET_ALLOW, false);
     let names: Vec<_> = calls().filter(by_number).map(|row| row.name).collect();
     assert!(names.len() <= LOCAL_MAX, "{} calls: {names:?}", names.len());
+}
+
+#[test]
+fn mprotect_is_traced_only_near_read_only_ranges() {
+    let ranges = [0x1_0000..0x1_1000, 0x7f12_ffff_f000..0x7f13_0002_1000];
+    for code in [filter_for(&ranges), read_only_filter(&ranges)] {
+        let action =
+            |start, length, protection| run(&code, &call(10, [start, length, protection, 0, 0, 0])).0;
+        for range in &ranges {
+            for start in (range.start.saturating_sub(0x4_0000)..range.end + 0x4_0000).step_by(4096) {
+                for length in [1, 0x1000, 0xf000, 0x1_f001, 1 << 32, 1 << 47] {
+                    let is_within =
+                        |margin| start < range.end + margin && range.start < start + length + margin;
+                    let is_traced = action(start, length, 3) == RET_TRACE | 10;
+                    assert!(is_traced || !is_within(0), "{start:x}, {length:x}");
+                    assert!(!is_traced || is_within(0x2_0000) || length == 1 << 47, "{start:x}, {length:x}");
+                    assert_eq!(action(start, length, 5), RET_ALLOW);
+                }
+            }
+        }
+        assert_eq!(run(&code, &call(202, [0x1_0000, 4096, 3, 0, 0, 0])), (RET_ALLOW, false));
+    }
+}
+
+#[test]
+fn read_only_ranges_change_no_other_call() {
+    let many: Vec<_> = (1..10_000).map(|at| at << 20..(at << 20) + 4096).collect();
+    for count in [1, 256, many.len()] {
+        let code = filter_for(&many[..count]);
+        assert!(code.len() < 4000, "{} instructions", code.len());
+        for (nr, args) in (0..NR_END).filter(|nr| *nr != 10).flat_map(|nr| ARGUMENTS.map(|args| (nr, args))) {
+            assert_eq!(run(&code, &call(nr, args)).0, expected(nr, &args), "number {nr}");
+        }
+        let args = [many[count - 1].start, 4096, 2, 0, 0, 0];
+        assert_eq!(run(&code, &call(10, args)).0, RET_TRACE | 10);
+        assert_eq!(run(&code, &Call { nr: 10, arch: 0x4000_0003, args }).0, RET_KILL_PROCESS);
+    }
 }
 
 /// The aim of the design for the surface that the guest's kernel shows to a body.

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ipc_home::guest::Guest;
-use ipc_home::syscall::filter::filter;
+use ipc_home::guest::{Guest, ReadOnly};
 use migration::arrive::body::{Body, FilterInstruction};
 use migration::arrive::groups::Groups;
 use migration::arrive::init::FamilyInit;
@@ -101,7 +100,6 @@ impl GuestWarden {
             foothold,
             home_vdso: self.home_vdso.clone(),
             guest,
-            filter: filter_of_bodies(),
             vessels: HashMap::new(),
             receiver: Receiver::Vessel,
             is_from_home: pages_from.is_none(),
@@ -250,7 +248,7 @@ impl Family {
     fn enliven(&mut self, image: &ProcessImage, waiter: &Waiter) -> Result<(), String> {
         let vessel = self.vessels.remove(&image.pid).ok_or("registers for a process without memory")?;
         self.guest.limit(image.pid, vessel.outer, image.supplement.limits);
-        let body = Body::complete(vessel, image, &self.filter, &self.init, waiter).map_err(describe)?;
+        let body = Body::complete(vessel, image, &filter_of(image), &self.init, waiter).map_err(describe)?;
         self.guest.adopt(body, image);
         Ok(())
     }
@@ -265,8 +263,9 @@ fn target(vessel: &Vessel) -> Result<Target, String> {
 /// More than can be on their way at once: home sends one program after the other.
 const GIVEN_UP_MAX: usize = 64;
 
-fn filter_of_bodies() -> Vec<FilterInstruction> {
-    filter()
+fn filter_of(image: &ProcessImage) -> Vec<FilterInstruction> {
+    ReadOnly::of(image)
+        .filter()
         .into_iter()
         .map(|step| FilterInstruction { code: step.code, jt: step.jt, jf: step.jf, k: step.k })
         .collect()

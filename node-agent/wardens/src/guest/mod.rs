@@ -25,7 +25,6 @@ use std::time::{Duration, Instant};
 use ipc_home::guest::{Guest, Terms};
 use ipc_home::protocol::{FromBody, ToBody};
 use machine::alert::Alert;
-use migration::arrive::body::FilterInstruction;
 use migration::arrive::groups::Groups;
 use migration::arrive::init::FamilyInit;
 use migration::arrive::vessel::Vessel;
@@ -107,7 +106,6 @@ struct Family {
     /// What its programs know, if home tells it.
     home_vdso: Option<vdso::Image>,
     guest: Guest,
-    filter: Vec<FilterInstruction>,
     /// Processes without a life of their own yet.
     vessels: HashMap<u32, Vessel>,
     /// Whose place the memory takes that is sent from here.

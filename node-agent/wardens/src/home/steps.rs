@@ -6,6 +6,7 @@ use ipc_home::deputy::Deputy;
 use migration::process::limits::Limits;
 use migration::travel::handoff::{Answer, Ask, Digest, Seat};
 use migration::travel::image::FamilyImage;
+use migration::travel::layout;
 use transport::Epoch;
 
 use super::HomeWarden;
@@ -220,6 +221,7 @@ impl HomeWarden {
             for process in &mut family.processes {
                 // One that has just ended has none.
                 process.supplement.limits = Limits::of(process.pid).ok();
+                process.supplement.read_only = layout::read_only_ranges(process.pid);
             }
             self.guests.get(number).ok_or(GONE)?.send_large(ToGuest::Supplements(family.supplements()))?;
         }

@@ -1,0 +1,113 @@
+//! Shared mappings of files that were opened for reading, which `mprotect` must not make writable.
+//!
+//! At a guest they are anonymous memory, so its kernel would allow that. It would refuse for a read-only descriptor, but userfaultfd
+//! does not serve such mappings. So the filter traces `mprotect(PROT_WRITE)` near them, and home's kernel answers the call.
+
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+use migration::process::remote::Remote;
+use migration::process::tracee::Stopped;
+use migration::sys::ptrace::{Registers, Resume};
+use migration::sys::seccomp;
+use migration::travel::image::{Backing, ProcessImage};
+use migration::travel::pages::PAGE;
+use rangemap::RangeSet;
+
+use super::state::Standing;
+use super::{Guest, running};
+use crate::syscall::filter::{Instruction, filter_for, read_only_filter};
+
+/// The read-only mappings of one process.
+#[derive(Clone, Debug, Default)]
+pub struct ReadOnly {
+    /// Some may have been replaced by anonymous memory since.
+    mapped: RangeSet<u64>,
+    /// The ranges that the filters of the process cover. A filter cannot be removed.
+    traced: RangeSet<u64>,
+    /// Filters that were added to the first one.
+    filters: u32,
+}
+
+impl ReadOnly {
+    /// The mappings with which a process arrives.
+    #[must_use]
+    pub fn of(image: &ProcessImage) -> ReadOnly {
+        let files = image.layout.vmas.iter().filter(|vma| vma.backing == Backing::Home);
+        let files: RangeSet<u64> = files.map(|vma| vma.start..vma.end).collect();
+        let listed = image.supplement.read_only.iter().filter(|range| !range.is_empty());
+        let mapped: RangeSet<u64> = files.intersection(&listed.cloned().collect()).collect();
+        ReadOnly { traced: mapped.clone(), mapped, filters: 0 }
+    }
+
+    /// The first filter of that process.
+    #[must_use]
+    pub fn filter(&self) -> Vec<Instruction> {
+        filter_for(&self.traced.iter().cloned().collect::<Vec<_>>())
+    }
+}
+
+impl Guest {
+    /// Records a new file mapping, and adds a filter for it if it needs one. Returns false if that fails.
+    pub(super) fn note_file_mapping(
+        &mut self,
+        tid: u32,
+        remote: &mut Remote<'_>,
+        range: Range<u64>,
+        is_read_only: bool,
+    ) -> bool {
+        let (is_forking, scratch) = (self.is_forking(tid), self.foothold.scratch());
+        let Some(process) = self.threads.get(&tid).and_then(|thread| self.processes.get_mut(&thread.pid))
+        else {
+            return false;
+        };
+        let known = &mut process.read_only;
+        if !is_read_only {
+            known.mapped.remove(range);
+            return true;
+        }
+        known.mapped.insert(range.clone());
+        if known.traced.gaps(&range).next().is_none() {
+            return true;
+        }
+        let traced = if known.filters < FILTERS_MAX { range } else { 0..u64::MAX };
+        let code = read_only_filter(std::slice::from_ref(&traced));
+        // `struct sock_fprog`, with its instructions behind it.
+        let mut program = [code.len() as u64, scratch + 16].map(u64::to_le_bytes).concat();
+        program.extend(code.into_iter().flat_map(Instruction::to_bytes));
+        let args = [seccomp::SET_MODE_FILTER, seccomp::ALL_THREADS_FLAGS.into(), scratch, 0, 0, 0];
+        let is_added = process.memory.write_all_at(&program, scratch).is_ok()
+            && matches!(remote.call(libc::SYS_seccomp, args), Ok(Ok(_)));
+        known.filters += u32::from(is_added);
+        // A child that the kernel has made already lacks this filter, and has yet to inherit the lists.
+        if is_added && !is_forking {
+            known.traced.insert(traced);
+        }
+        is_added
+    }
+
+    /// A thread stands before an `mprotect(PROT_WRITE)` near a read-only mapping.
+    pub(super) fn make_writable(&mut self, tid: u32, task: Stopped, registers: &Registers) -> Standing {
+        let Some(process) = self.process_of(tid) else { return Standing::Lost };
+        let (start, length) = (registers.rdi, registers.rsi);
+        // The kernel refuses an invalid range before it looks at any mapping.
+        let end = start.checked_add(length).filter(|_| start.is_multiple_of(PAGE)).unwrap_or(start);
+        let parts = process.read_only.mapped.overlapping(start..end);
+        let parts: Vec<_> = parts.map(|part| part.start.max(start)..part.end.min(end)).collect();
+        if parts
+            .iter()
+            .any(|part| !part.is_empty() && self.touches_home(tid, part.start, part.end - part.start))
+        {
+            return self.trap_at_home(
+                tid,
+                task,
+                registers,
+                ("mprotect of a shared file mapping", libc::EACCES),
+            );
+        }
+        running(task.resume(Resume::Cont, 0))
+    }
+}
+
+/// Each filter slows every trapped call a little. The one after these covers all addresses.
+const FILTERS_MAX: u32 = 32;

@@ -1,0 +1,82 @@
+//! The rule that traces `mprotect(PROT_WRITE)` near given ranges, and leaves every other `mprotect` to the kernel.
+//!
+//! Classic BPF computes with 32 bits, so addresses are compared in units of 64 KiB. A call that only comes close to a range is traced
+//! too; the warden has the exact ranges.
+
+use std::ops::Range;
+
+use super::bpf::{
+    ADD_X, Instruction, LEAVE, OR_X, TO_X, keep, land, load, recall, remember, return_value, shift_left,
+    shift_right, skip_if_below, skip_if_equal, skip_unless_below, skip_unless_equal,
+};
+use super::{OFFSET_NR, RET_ALLOW, RET_TRACE, low_half};
+
+/// A further filter for a running body, whose first filter does not cover these ranges.
+#[must_use]
+pub fn read_only_filter(ranges: &[Range<u64>]) -> Vec<Instruction> {
+    let mut code = vec![load(OFFSET_NR)];
+    code.extend(rule(ranges));
+    code.push(return_value(RET_ALLOW));
+    code
+}
+
+/// Expects the call's number in the accumulator, and leaves it there unless it traces the call.
+pub(super) fn rule(ranges: &[Range<u64>]) -> Vec<Instruction> {
+    if ranges.is_empty() {
+        return Vec::new();
+    }
+    let mut code = vec![skip_if_equal(MPROTECT, 1), LEAVE];
+    code.extend([load(low_half(2)), keep(WRITE), skip_unless_equal(0, 1), LEAVE]);
+    code.extend(in_units(0));
+    code.push(remember(FIRST));
+    code.extend(in_units(1));
+    code.extend([TO_X, recall(FIRST), ADD_X, remember(LAST)]);
+    let everywhere = 0..u64::MAX;
+    let ranges = if ranges.len() > RANGES_MAX { std::slice::from_ref(&everywhere) } else { ranges };
+    for Range { start, end } in ranges {
+        // Address and length were both rounded down, so the call may reach one unit beyond their sum.
+        let (below, above) = (unit(*start).saturating_sub(1), unit(end.saturating_sub(1)) + 1);
+        code.extend([
+            recall(FIRST),
+            skip_unless_below(above, 3),
+            recall(LAST),
+            skip_if_below(below, 1),
+            TRACE,
+        ]);
+    }
+    let mut code = land(code);
+    code.push(load(OFFSET_NR));
+    code
+}
+
+/// Loads an argument in units. One beyond 47 bits does not fit, and is left to the warden.
+fn in_units(arg: usize) -> [Instruction; 8] {
+    [
+        load(low_half(arg) + 4),
+        skip_if_below(UNITS >> (32 - UNIT_BITS), 1),
+        TRACE,
+        shift_left(32 - UNIT_BITS),
+        TO_X,
+        load(low_half(arg)),
+        shift_right(UNIT_BITS),
+        OR_X,
+    ]
+}
+
+fn unit(address: u64) -> u32 {
+    u32::try_from(address >> UNIT_BITS).map_or(UNITS, |unit| unit.min(UNITS))
+}
+
+const UNIT_BITS: u32 = 16;
+const UNITS: u32 = 1 << (47 - UNIT_BITS);
+
+/// With more ranges, every `mprotect(PROT_WRITE)` is traced.
+const RANGES_MAX: usize = 256;
+
+/// Scratch words of the filter.
+const FIRST: u32 = 0;
+const LAST: u32 = 1;
+
+const MPROTECT: u32 = 10;
+const WRITE: u32 = libc::PROT_WRITE.unsigned_abs();
+const TRACE: Instruction = return_value(RET_TRACE | MPROTECT);
