@@ -60,6 +60,20 @@ CASE(too_many_mappings)
     station();
 }
 
+/* Their list exceeds one message. */
+CASE(too_many_mappings_that_were_made_away)
+{
+    enum { COUNT = 40000 };
+
+    station();
+    char *pages = stripes(COUNT);
+    for (long i = 1; i < COUNT; i += 200)
+        pages[i * PAGE] = 'a';
+    SHOW(outcome(syscall(SYS_shmdt, NULL)));
+    for (long i = 1; i < COUNT; i += 200)
+        NEED(pages[i * PAGE] == 'a' && syscall(SYS_getrandom, pages + (i - 1) * PAGE, 1, 0) == -1);
+}
+
 CASE(many_mappings)
 {
     enum { COUNT = 29000 };

@@ -41,6 +41,8 @@ pub struct Terms {
     pub waits_at_forks: bool,
     /// Home accepts the commands of [`syscalls::earlier::ioctl_class`].
     pub more_ioctls: bool,
+    /// Home accepts a list of mappings in several frames.
+    pub long_layouts: bool,
 }
 
 impl Guest {

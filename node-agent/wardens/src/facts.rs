@@ -21,6 +21,7 @@ pub(super) fn own() -> Facts {
         MORE_IOCTLS,
         UNMAPS,
         LARGE_MOVES,
+        LONG_LAYOUTS,
     ];
     capabilities.into_iter().fold(facts, |facts, name| facts.with(name, &true))
 }
@@ -35,6 +36,7 @@ pub(super) fn terms(of: &Facts) -> Terms {
         supplements: has(SUPPLEMENTS),
         ways: has(WAYS),
         more_ioctls: has(MORE_IOCTLS),
+        long_layouts: has(LONG_LAYOUTS),
         unmaps: has(UNMAPS),
         fills_once: has(FILLS_ONCE),
         maps_read_only: has(MAPS_READ_ONLY),
@@ -80,6 +82,7 @@ const WAITS_AT_FORKS: &str = "waits-at-forks";
 const UNMAPS: &str = "unmaps";
 const WAYS: &str = "ways";
 const LARGE_MOVES: &str = "large-moves";
+const LONG_LAYOUTS: &str = "long-layouts";
 const VDSO: &str = "vdso";
 const VDSO_DATA: &str = "vdso-data";
 

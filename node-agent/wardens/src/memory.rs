@@ -7,6 +7,8 @@ use migration::travel::pages::Run;
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
 
+use crate::parts::Part;
+
 /// On the fetch stream: a guest asks for pages of a mapping that home has.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Fetch {
@@ -66,6 +68,13 @@ pub(super) enum Memory {
         /// As above.
         number: u64,
     },
+    /// A piece of a `Layout` that exceeds a frame. Only for homes that name the capability.
+    Part {
+        /// As above.
+        transfer: u64,
+        /// The piece.
+        part: Part,
+    },
 }
 
 impl Memory {
@@ -76,6 +85,7 @@ impl Memory {
             Memory::Layout { transfer, .. }
             | Memory::Batch { transfer, .. }
             | Memory::Mark { transfer, .. }
+            | Memory::Part { transfer, .. }
             | Memory::Complete { transfer, .. } => *transfer,
         }
     }

@@ -1,4 +1,4 @@
-//! Control messages that exceed a frame, such as the image of a family with thousands of threads.
+//! Messages that exceed a frame, such as the image of a family with thousands of threads, or a long list of mappings.
 //!
 //! Such a message is encoded once and sent as consecutive [`Part`]s, to wardens that have the capability.
 
@@ -21,7 +21,7 @@ pub(super) struct Part {
 pub(super) fn split<T: Serialize + DeserializeOwned>(
     message: T,
     peer_takes_parts: bool,
-    wrap: fn(Part) -> T,
+    wrap: impl Fn(Part) -> T,
 ) -> Result<Vec<T>, WireError> {
     if !peer_takes_parts {
         return wire::check(&message).map(|()| vec![message]);

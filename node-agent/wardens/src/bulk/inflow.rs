@@ -52,7 +52,7 @@ impl Inflow {
     }
 
     pub(super) fn expect(&self, transfer: u64) {
-        *self.state.borrow_mut() = Transfers { first: transfer, ..Transfers::default() };
+        *self.state.borrow_mut() = Transfers::starting_at(transfer);
     }
 
     /// The connection that this peer has dialled: it was accepted, or will be in a moment.
@@ -94,6 +94,7 @@ impl Inflow {
     }
 
     async fn take(&self, frame: Memory, tail: &Bytes, answers: &mut FrameSender) -> Result<(), String> {
+        let Some(frame) = self.state.borrow_mut().assemble(frame) else { return Ok(()) };
         let transfer = frame.transfer();
         if transfer < self.state.borrow().first {
             return Ok(());
@@ -130,6 +131,7 @@ impl Inflow {
                     self.fail(transfer, format!("putting pages of process {pid} in place: {error}"));
                 }
             }
+            Memory::Part { .. } => self.fail(transfer, "a part inside a part".to_owned()),
             Memory::Mark { number, .. } => self.answer(transfer, number, answers).await?,
             Memory::Complete { number, .. } => {
                 if !self.state.borrow().damaged.contains_key(&transfer) {

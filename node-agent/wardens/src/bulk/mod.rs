@@ -149,6 +149,11 @@ impl Bulk {
         self.ask(|done| Command::Dial { to, key, done })
     }
 
+    /// The receiver that was dialled last accepts a list of mappings in several frames.
+    pub(super) fn allow_parts(&self) {
+        self.tell(Command::Job(Job::AllowParts));
+    }
+
     /// Sends rounds of pages while the processes run, as long as that makes the rest smaller.
     pub(super) fn copy(
         &self,

@@ -23,6 +23,7 @@ pub(super) enum Job {
     Rounds { transfer: u64, sources: Vec<Source>, done: Answer<Sent> },
     Rest { transfer: u64, sources: Vec<(Source, Layout)>, done: Answer<Rest> },
     Settle,
+    AllowParts,
 }
 
 impl Job {
@@ -31,7 +32,7 @@ impl Job {
         match self {
             Job::Rounds { done, .. } => drop(done.send(Err(reason))),
             Job::Rest { done, .. } => drop(done.send(Err(reason))),
-            Job::Settle => {}
+            Job::Settle | Job::AllowParts => {}
         }
     }
 }
@@ -81,6 +82,7 @@ impl Outflow {
                         }
                     }
                     Job::Settle => recipient.settle(),
+                    Job::AllowParts => recipient.takes_parts = true,
                 }
             }
         });

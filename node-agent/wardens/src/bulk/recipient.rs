@@ -19,8 +19,8 @@ use super::process::{Original, Process};
 use super::protected::Tracer;
 use super::shared::SharedMemory;
 use super::{PAGES_PER_BATCH, Progress, Rest, Sent, Source};
-use crate::fail;
 use crate::memory::{Memory, Plan};
+use crate::{fail, parts};
 
 /// The connection to one receiver, and what that has.
 pub(super) struct Recipient {
@@ -34,6 +34,8 @@ pub(super) struct Recipient {
     processes: HashMap<u32, Process>,
     shared: SharedMemory,
     packer: Packer,
+    /// The receiver accepts a list of mappings in several frames.
+    pub(super) takes_parts: bool,
 }
 
 /// How pages come to be sent.
@@ -62,6 +64,7 @@ impl Recipient {
             processes: HashMap::new(),
             shared: SharedMemory::default(),
             packer: Packer::default(),
+            takes_parts: false,
         })
     }
 
@@ -211,7 +214,18 @@ impl Recipient {
 
     async fn tell(&mut self, transfer: u64, pid: u32, plan: Plan) -> Result<(), String> {
         self.sum.mappings(pid, &plan).map_err(|error| error.to_string())?;
-        self.frames.send(&Memory::Layout { transfer, pid, plan }, Bytes::new()).await
+        let count = plan.layout.vmas.len();
+        let too_many = || format!("process {pid} has {count} mappings, more than can be moved there");
+        if count > ITEMS_MAX {
+            return Err(too_many());
+        }
+        let frames = parts::split(Memory::Layout { transfer, pid, plan }, self.takes_parts, |part| {
+            Memory::Part { transfer, part }
+        });
+        for frame in frames.map_err(|_| too_many())? {
+            self.frames.send(&frame, Bytes::new()).await?;
+        }
+        Ok(())
     }
 
     async fn pages(

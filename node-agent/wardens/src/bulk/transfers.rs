@@ -7,6 +7,8 @@ use migration::travel::digest;
 use migration::travel::pages::Run;
 
 use super::Target;
+use crate::memory::Memory;
+use crate::parts::Assembly;
 
 #[derive(Default)]
 pub(super) struct Transfers {
@@ -23,9 +25,28 @@ pub(super) struct Transfers {
     pub(super) repairs: HashMap<u64, u32>,
     /// Why a transfer is of no use, in the words for whoever waits for it.
     pub(super) failures: BTreeMap<u64, String>,
+    /// The list of mappings that is arriving in parts, and its transfer.
+    parts: (u64, Assembly),
 }
 
 impl Transfers {
+    /// Nothing is known yet, and transfers before this one are not wanted.
+    pub(super) fn starting_at(first: u64) -> Transfers {
+        Transfers { first, ..Transfers::default() }
+    }
+
+    /// Returns a whole frame: this one, or the one that this part completes.
+    pub(super) fn assemble(&mut self, frame: Memory) -> Option<Memory> {
+        let Memory::Part { transfer, part } = frame else { return Some(frame) };
+        if transfer < self.first {
+            return None;
+        }
+        if self.parts.0 != transfer {
+            self.parts = (transfer, Assembly::default());
+        }
+        self.parts.1.add(&part)
+    }
+
     /// It is over. That it has failed is remembered: more of it may come.
     pub(super) fn forget(&mut self, transfer: u64) {
         self.sums.remove(&transfer);
