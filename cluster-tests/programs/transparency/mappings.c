@@ -323,19 +323,89 @@ CASE(look_into_name_caches)
     }
 }
 
-/* For a guest with 16 MiB. */
-CASE(scan_of_a_large_file)
+/* The rest is for a guest with 16 MiB, where a family may have 80. The last page of each mebibyte of this file begins with 1. */
+static char *map_large_file(long mibs)
 {
-    enum { MIBS = 160 };
     int file = open("large", O_RDWR | O_CREAT | O_TRUNC, 0600);
+
+    for (long at = 0; at < mibs; at++)
+        NEED(pwrite(file, "\1", 1, (at + 1) * MIB - PAGE) == 1);
+    NEED(ftruncate(file, mibs * MIB) == 0 && unlink("large") == 0);
+    return map_and_close(file, mibs * MIB, MAP_PRIVATE);
+}
+
+static long sum_of_pages(volatile char *mapped, long mibs)
+{
     long sum = 0;
 
-    for (int at = 0; at < MIBS; at++)
-        NEED(pwrite(file, "\1", 1, (at + 1L) * MIB - PAGE) == 1);
-    NEED(ftruncate(file, MIBS * MIB) == 0);
-    char *mapped = map_and_close(file, MIBS * MIB, MAP_PRIVATE);
-    station();
-    for (long at = 0; at < MIBS * MIB; at += PAGE)
+    for (long at = 0; at < mibs * MIB; at += PAGE)
         sum += mapped[at];
-    NEED(sum == MIBS && unlink("large") == 0);
+    return sum;
+}
+
+CASE(scan_of_a_large_file)
+{
+    char *mapped = map_large_file(160);
+
+    station();
+    NEED(sum_of_pages(mapped, 160) == 160);
+}
+
+enum { SCANNED_MIBS = 88 };
+
+/* Writes to one clean page after the other, each of which it has read a while before. */
+static void *mark_pages(void *start)
+{
+    volatile char *mapped = start;
+    long count = 0;
+
+    for (; !is_over && count < 2048; count++) {
+        NEED(mapped[(count + 20) * PAGE + 1] == 0);
+        mapped[count * PAGE + 1] = 'w';
+        usleep(5000);
+    }
+    return (void *)count;
+}
+
+static int channel_to_reader[2];
+
+static void *read_into(void *mapped)
+{
+    return (void *)read(channel_to_reader[0], (char *)mapped + 5 * MIB + 2, 1);
+}
+
+/* Pages that were written at home, here, by another thread or by a waiting call survive the scan, also in a child. */
+CASE(scan_of_a_large_file_with_private_pages)
+{
+    char *mapped = map_large_file(SCANNED_MIBS), *at_home = mapped + 3 * MIB + 3, *here = mapped + 4 * MIB + 3;
+    pthread_t writer, reader;
+    void *marked, *received;
+    pid_t child;
+
+    NEED(mprotect(mapped, SCANNED_MIBS * MIB, READ_WRITE) == 0 && pipe(channel_to_reader) == 0);
+    *at_home = 'h';
+    station();
+    *here = 'g';
+    NEED(pthread_create(&writer, NULL, mark_pages, mapped) == 0);
+    NEED(pthread_create(&reader, NULL, read_into, mapped) == 0);
+    NEED(sum_of_pages(mapped, SCANNED_MIBS) == SCANNED_MIBS);
+    is_over = 1;
+    NEED(write(channel_to_reader[1], "r", 1) == 1 && pthread_join(reader, &received) == 0);
+    NEED(received == (void *)1 && pthread_join(writer, &marked) == 0);
+    if ((child = fork()) != 0)
+        reap(child);
+    else
+        NEED(sum_of_pages(mapped, SCANNED_MIBS) == SCANNED_MIBS);
+    NEED(*at_home == 'h' && *here == 'g' && mapped[5 * MIB + 2] == 'r');
+    for (long page = 0; page < (long)marked; page++)
+        NEED(mapped[page * PAGE + 1] == 'w');
+}
+
+CASE(scan_of_a_large_file_with_little_room)
+{
+    char *mapped = map_large_file(SCANNED_MIBS);
+
+    station();
+    memset(memory(54 * MIB, MAP_PRIVATE), 1, 54 * MIB);
+    NEED(sum_of_pages(mapped, SCANNED_MIBS) == SCANNED_MIBS);
 }

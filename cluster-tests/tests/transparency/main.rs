@@ -25,6 +25,16 @@ fn main() -> ExitCode {
         .on_namespaces("a_file_that_root_may_not_open", settings::squashed_root)
         .on_namespaces("name_caches_are_not_used_away", settings::name_caches)
         .on_namespaces("a_mapped_file_ten_times_the_guests_memory", settings::large_file)
+        .on_namespaces(
+            "a_large_mapped_file_of_a_confined_program",
+            settings::large_file_of_a_confined_program,
+        )
+        .on_namespaces("a_large_mapped_file_keeps_its_private_pages", || {
+            settings::large_file_with_private_pages(&[])
+        })
+        .on_namespaces("a_large_mapped_file_on_an_old_kernel", || {
+            settings::large_file_with_private_pages(&[("HOMING_FAIL", "kernel:old")])
+        })
         .on_namespaces("memory_files_that_are_no_programs", settings::memfd_noexec)
         .on_namespaces("protected_arguments_on_an_old_kernel", settings::protection_on_old_kernel)
         .on_namespaces("a_crash_ends_the_program_if_its_return_fails", settings::crash_without_return)

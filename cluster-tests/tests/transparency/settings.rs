@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use cluster_tests::lab::{Program, User};
+use cluster_tests::lab::{Program, User, homing};
 use cluster_tests::support::{PATIENCE, migrate, restart, try_to_migrate, wait_for};
 
 use super::cases::Course;
@@ -43,7 +43,27 @@ pub(crate) fn name_caches() {
 pub(crate) fn large_file() {
     let lab = lab();
     restart(&lab, 2..=2, &["--guest-memory", "16M"], &[]);
-    compare(&lab, "scan_of_a_large_file", Course::ComesHome("mapped files that its guest has no memory for"));
+    compare(&lab, "scan_of_a_large_file", Course::Moves);
+    let reason = "mapped files that its guest has no memory for";
+    compare(&lab, "scan_of_a_large_file_with_little_room", Course::ComesHome(reason));
+}
+
+pub(crate) fn large_file_with_private_pages(env: &[(&str, &str)]) {
+    let lab = lab();
+    restart(&lab, 2..=2, &["--guest-memory", "16M"], env);
+    compare(&lab, "scan_of_a_large_file_with_private_pages", Course::Moves);
+}
+
+pub(crate) fn large_file_of_a_confined_program() {
+    let lab = lab();
+    restart(&lab, 2..=2, &["--guest-memory", "16M"], &[]);
+    let run = ["run", "--confine", "compute", "--", PROGRAM, "scan_of_a_large_file"];
+    let mut running = lab.node(1).exec(&Program::new(homing().unwrap()).args(&run)).unwrap();
+    running.wait_for_output(PATIENCE, |output| output == b"station\n").unwrap();
+    migrate(&lab, running.pid(), "n2");
+    writeln!(running.stdin().unwrap()).unwrap();
+    let finished = running.finish(PATIENCE).unwrap();
+    assert_eq!((finished.code, finished.text().as_str()), (0, "station"));
 }
 
 /// The setting belongs to the PID namespace of a node. Kernels before 6.3 do not have it.

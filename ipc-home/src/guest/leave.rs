@@ -215,6 +215,7 @@ impl Guest {
     /// Lets a frozen family go on here after all. Calls in flight are issued again under their numbers.
     pub fn thaw(&mut self) {
         self.freezing = false;
+        self.pressure.thawed();
         let was_captured = std::mem::take(&mut self.captured);
         self.has_asked_home = false;
         self.end_crashed();

@@ -1,11 +1,14 @@
-//! Brings a family home before the pages of its mapped files fill its memory.
+//! Keeps the pages of mapped files from filling a family's memory: clean ones are dropped, and if that is not enough it comes home.
 //!
 //! At home the kernel reclaims such pages. Here they are anonymous memory, so it would kill the body instead.
 
 use migration::procfs;
+use migration::travel::clean;
 use migration::travel::pages::PAGE;
 
 use super::Guest;
+use super::state::Standing;
+use super::thread::Thread;
 
 /// Compares the bytes that a family has fetched with its memory limit.
 #[derive(Debug, Default)]
@@ -19,6 +22,25 @@ pub(super) struct Pressure {
     is_high: bool,
     /// Page faults that are not served meanwhile, since a return takes longer than filling the rest: pid and address.
     held: Vec<(u32, u64)>,
+    dropping: Dropping,
+}
+
+/// How far the dropping of clean pages is, with the process whose fetch has caused it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Dropping {
+    #[default]
+    No,
+    /// Dropping begins as soon as the family can be stopped.
+    Due(u32),
+    /// The threads were interrupted.
+    Stopping(u32),
+}
+
+impl Pressure {
+    /// The family runs again, whatever it was stopped for. The next check finds out whether pages must still be dropped.
+    pub(super) fn thawed(&mut self) {
+        self.dropping = Dropping::No;
+    }
 }
 
 impl Guest {
@@ -27,7 +49,7 @@ impl Guest {
         self.pressure = Pressure { limit: Some(bytes), next_check: bytes / 8, ..Pressure::default() };
     }
 
-    /// Counts pages that home has sent. Once they are an eighth of the limit, the family comes home at three quarters of it.
+    /// Counts pages that home has sent. Once they are an eighth of the limit, clean pages are dropped at three quarters of it.
     pub(super) fn count_fetched(&mut self, pid: u32, bytes: u64) {
         self.pressure.fetched += bytes;
         let Pressure { limit: Some(limit), fetched, next_check, .. } = self.pressure else { return };
@@ -35,11 +57,80 @@ impl Guest {
             return;
         }
         self.pressure.next_check = fetched + limit / 64;
-        let own_memory = self.processes.values().filter(|process| !process.borrows_memory);
-        let resident: u64 = own_memory.map(|process| resident_bytes(process.outer)).sum();
-        if resident >= limit / 4 * 3 && self.can_come_home(pid) {
+        let resident = self.resident_bytes();
+        if resident < limit / 4 * 3 || self.is_dropping_pages() {
+            return;
+        }
+        // A family cannot be stopped while it has a direct way, and only between its mappings and forks.
+        let is_late = self.pressure.dropping != Dropping::No && resident >= limit / 8 * 7;
+        if is_late || self.direct.is_busy() || self.has_asked_home {
+            self.come_home_for_memory(pid);
+        }
+        self.pressure.dropping = Dropping::Due(pid);
+    }
+
+    /// Whether the family is being stopped so that its clean pages can be dropped. It goes on by itself.
+    #[must_use]
+    pub fn is_dropping_pages(&self) -> bool {
+        matches!(self.pressure.dropping, Dropping::Stopping(_))
+    }
+
+    /// Takes the next step towards dropping clean pages, if one is due. Must be called after each event.
+    ///
+    /// All threads are stopped for it, since a page that is written between the scan and the drop would be lost.
+    pub fn drop_clean_pages(&mut self) {
+        if let Dropping::Due(pid) = self.pressure.dropping
+            && !(self.freezing || self.has_asked_home || self.is_busy())
+        {
+            self.pressure.dropping = Dropping::Stopping(pid);
+            if let Err(error) = self.freeze(false) {
+                tracing::warn!(%error, "cannot stop the family to drop clean pages");
+                return self.thaw();
+            }
+        }
+        let Pressure { limit: Some(limit), dropping: Dropping::Stopping(pid), fetched, .. } = self.pressure
+        else {
+            return;
+        };
+        if !self.is_frozen() {
+            return;
+        }
+        let pids: Vec<u32> = self.processes.keys().copied().collect();
+        pids.into_iter().for_each(|pid| self.drop_pages_of(pid));
+        let resident = self.resident_bytes();
+        self.thaw();
+        self.pressure.next_check =
+            fetched + (limit.saturating_sub(resident) / 2).clamp(limit / 64, limit / 8);
+        // With so little room it would fetch the same pages again and again.
+        if resident >= limit / 8 * 5 {
+            self.come_home_for_memory(pid);
+        }
+    }
+
+    fn drop_pages_of(&mut self, pid: u32) {
+        let Some(process) = self.processes.get(&pid) else { return };
+        let is_stopped =
+            |thread: &&mut Thread| thread.pid == pid && matches!(thread.standing, Standing::Still(_));
+        let Some(thread) = self.threads.values_mut().find(is_stopped) else { return };
+        // A process that is gone is reported.
+        let Ok(pages) = clean::find(process.outer, &process.side(self.foothold), &process.written) else {
+            return;
+        };
+        if let Standing::Still(task) = std::mem::replace(&mut thread.standing, Standing::Lost) {
+            let task = clean::discard(&self.waiter, task, (&process.memory, self.foothold.code()), &pages);
+            thread.standing = task.map_or(Standing::Lost, Standing::Still);
+        }
+    }
+
+    fn come_home_for_memory(&mut self, pid: u32) {
+        if self.can_come_home(pid) {
             self.pressure.is_high = self.comes_home(pid, "mapped files that its guest has no memory for");
         }
+    }
+
+    fn resident_bytes(&self) -> u64 {
+        let own_memory = self.processes.values().filter(|process| !process.borrows_memory);
+        own_memory.map(|process| resident_bytes(process.outer)).sum()
     }
 
     /// A thread has touched a missing page.

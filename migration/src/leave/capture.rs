@@ -221,7 +221,7 @@ fn thread_image(
 }
 
 /// A restartable sequence that was interrupted is aborted, as the kernel does at any preemption.
-fn leave_critical_section(registers: &mut Registers, rseq: RseqArea, memory: &File) {
+pub(crate) fn leave_critical_section(registers: &mut Registers, rseq: RseqArea, memory: &File) {
     if rseq.pointer == 0 {
         return;
     }

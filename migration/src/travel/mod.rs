@@ -1,5 +1,6 @@
 //! On the way: what a process is as plain data, which of its pages must travel, and what the two sides ask of each other.
 
+pub mod clean;
 pub mod digest;
 pub mod handoff;
 mod holes;

@@ -64,7 +64,7 @@ pub struct Written {
     /// Pages that were written since they were fetched, seen by some look.
     pages: RangeSet<u64>,
     /// Ranges that were mapped anew since the last look.
-    renewed: Vec<Range<u64>>,
+    renewed: RangeSet<u64>,
 }
 
 /// Shared by whoever maps files for a body and whoever looks at its pages.
@@ -79,7 +79,7 @@ impl SharedWritten {
         }
         let mut written = self.lock();
         written.pages.remove(range.clone());
-        written.renewed.push(range);
+        written.renewed.insert(range);
     }
 
     /// Supplies a missing page from home by means of `copy`, which says whether the page was missing: then whatever was
@@ -90,16 +90,25 @@ impl SharedWritten {
         let supplied = copy();
         if supplied {
             written.pages.remove(page.clone());
-            written.renewed.push(page);
+            written.renewed.insert(page);
         }
         supplied
+    }
+
+    /// Returns the pages in a file mapping of a body that are present and were never written since they were fetched.
+    pub(crate) fn clean(&self, pagemap: &File, range: Range<u64>) -> Result<Vec<Range<u64>>, Errno> {
+        // A scan that protects written pages records them under this lock.
+        let written = self.lock();
+        let protected = with_inverted(WRITTEN, Query { mask: PRESENT, ..Query::default() });
+        let regions = pagemap::scan(pagemap, range.start, range.end, protected)?;
+        Ok(regions.iter().flat_map(|region| without(&written.pages, &(region.start..region.end))).collect())
     }
 
     /// What holds for a child whose memory is a copy.
     #[must_use]
     pub fn forked(&self) -> SharedWritten {
         let pages = self.lock().pages.clone();
-        SharedWritten(Arc::new(Mutex::new(Written { pages, renewed: Vec::new() })))
+        SharedWritten(Arc::new(Mutex::new(Written { pages, renewed: RangeSet::new() })))
     }
 
     fn lock(&self) -> MutexGuard<'_, Written> {

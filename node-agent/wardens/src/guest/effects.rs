@@ -15,6 +15,7 @@ impl GuestWarden {
     pub(super) fn effects(&mut self) {
         self.tend_ways();
         let Stage::Living(family) = &mut self.stage else { return };
+        family.guest.drop_clean_pages();
         family.guest.serve_held_faults();
         let mut effects = Vec::new();
         while let Some(effect) = family.guest.take() {

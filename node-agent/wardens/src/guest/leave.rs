@@ -56,6 +56,9 @@ impl GuestWarden {
 
     fn pursue_stop(&mut self, to_home: bool) -> Result<Pursuit, String> {
         let Stage::Living(family) = &self.stage else { return Err(NO_FAMILY.to_owned()) };
+        if family.guest.is_dropping_pages() {
+            return Ok(Pursuit::Wait);
+        }
         let standing = Standing {
             is_frozen: family.guest.is_frozen(),
             is_freezing: family.guest.is_freezing(),

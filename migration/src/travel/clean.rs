@@ -1,0 +1,53 @@
+//! Dropping the pages that a body has fetched from home and not written. It fetches them again when it touches them.
+//!
+//! These are the pages that a move to another guest leaves behind, too.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+
+use crate::leave::capture::leave_critical_section;
+use crate::process::batch::Batch;
+use crate::process::remote::Remote;
+use crate::process::tracee::{Stopped, TraceError, Waiter};
+use crate::sys::ptrace;
+use crate::travel::image::Backing;
+use crate::travel::layout::{self, Side};
+use crate::travel::tracking::SharedWritten;
+
+/// Returns the clean pages in the file mappings of a body whose threads are all stopped. Locked pages are left out.
+///
+/// # Errors
+/// When the process is gone.
+pub fn find(outer: u32, side: &Side, written: &SharedWritten) -> io::Result<Vec<Range<u64>>> {
+    let pagemap = File::open(format!("/proc/{outer}/pagemap"))?;
+    let (layout, _) = layout::read(outer, side)?;
+    let mut clean = Vec::new();
+    for vma in layout.vmas.iter().filter(|vma| vma.backing == Backing::Home && !vma.advice.locked) {
+        clean.extend(written.clean(&pagemap, vma.start..vma.end)?);
+    }
+    Ok(clean)
+}
+
+/// Drops them by calls in one of its threads, at the foothold's `code`. No thread may have run since they were found.
+///
+/// # Errors
+/// When the thread dies.
+pub fn discard(
+    waiter: &Waiter,
+    task: Stopped,
+    (memory, code): (&File, u64),
+    clean: &[Range<u64>],
+) -> Result<Stopped, TraceError> {
+    // Once the thread has run homing's code, the kernel no longer knows that a restartable sequence was interrupted.
+    let mut registers = task.registers()?;
+    leave_critical_section(&mut registers, ptrace::rseq_area(task.tid()).unwrap_or_default(), memory);
+    task.set_registers(&registers)?;
+    let mut batch = Batch::default();
+    for Range { start, end } in clean {
+        batch.attempt(libc::SYS_madvise, [*start, end - start, libc::MADV_DONTNEED as u64, 0, 0, 0]);
+    }
+    let mut remote = Remote::trapping(waiter, task, code)?;
+    batch.run(&mut remote)?;
+    remote.leave()
+}
