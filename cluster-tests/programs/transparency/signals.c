@@ -240,3 +240,24 @@ CASE(ignored_trap)
     }
     SHOW(signal(SIGTRAP, SIG_DFL) == SIG_IGN);
 }
+
+static int ignores_trap(void)
+{
+    struct sigaction action;
+
+    return sigaction(SIGTRAP, NULL, &action) == 0 && action.sa_handler == SIG_IGN;
+}
+
+CASE(ignored_trap_is_reported_and_inherited)
+{
+    pid_t child;
+
+    signal(SIGTRAP, SIG_IGN);
+    EVERYWHERE {
+        NEED(ignores_trap());
+        if ((child = fork()) == 0)
+            _exit(!ignores_trap() || execl("/bin/sh", "sh", "-c", "kill -TRAP $$", NULL));
+        reap(child);
+        NEED(signal(SIGTRAP, SIG_DFL) == SIG_IGN && !ignores_trap() && signal(SIGTRAP, SIG_IGN) == SIG_DFL);
+    }
+}

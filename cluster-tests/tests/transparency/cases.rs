@@ -118,6 +118,7 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("masks_of_calls_end_with_them", Moves),
     ("handler_for_one_signal_only", Moves),
     ("ignored_trap", Moves),
+    ("ignored_trap_is_reported_and_inherited", Moves),
     // crashes.c
     ("core_of_a_fault", ComesHome("a core dump after signal 11")),
     ("core_of_a_thread", ComesHome("a core dump after signal 11")),

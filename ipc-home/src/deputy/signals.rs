@@ -129,6 +129,13 @@ impl Deputy {
         );
     }
 
+    /// Whether the program of this process ignores SIGTRAP, which the deputy's kernel does not know.
+    #[must_use]
+    pub fn ignores_trap(&self, pid: u32) -> bool {
+        let action = self.processes.get(&pid).and_then(|home| home.actions.get(&libc::SIGTRAP));
+        action.is_some_and(|action| action.handler == IGNORE)
+    }
+
     /// A signal that home's kernel ignores does not interrupt a call natively. A traced thread is interrupted all the
     /// same; calls that the kernel then ends with EINTR are made to go on.
     pub(super) fn hide_from(&self, task: &Stopped, signal: i32, call: &Call, pid: u32) {

@@ -255,6 +255,7 @@ impl Guest {
             from_home: process.from_home.clone(),
             sharing: process.sharing.clone(),
             read_only: process.read_only.clone(),
+            ignored_trap: process.ignored_trap,
             borrows_memory: !own_memory,
             account: Account::default(),
             written: if own_memory { process.written.forked() } else { process.written.clone() },

@@ -79,10 +79,7 @@ impl Guest {
             Class::Refuse(errno) => self.answer(tid, task, id, Answer::Return(-i64::from(errno))),
             Class::ComesHome(errno) => self.call_at_home(tid, task, call, (name(nr), errno)),
             Class::Local => self.answer(tid, task, id, Answer::Continue),
-            Class::Special(Special::SigAction) => {
-                self.mirror_action(tid, &args);
-                self.answer(tid, task, id, Answer::Continue)
-            }
+            Class::Special(Special::SigAction) => self.change_action(tid, task, &call),
             Class::Special(Special::Clock) => self.read_clock(tid, task, call),
             Class::Special(Special::Exchange) => self.copy_between(tid, task, call),
             Class::Special(Special::Lock) => self.lock_memory(tid, task, call),

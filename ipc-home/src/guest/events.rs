@@ -43,6 +43,7 @@ impl Guest {
     }
 
     pub(super) fn stopped(&mut self, tid: u32, task: Stopped, event: Event) -> Standing {
+        self.correct_former_trap(tid, &task);
         if matches!(event, Event::Signal(_) | Event::Stop(_)) && self.reissue_unread(tid, &task).is_err() {
             return Standing::Lost;
         }

@@ -184,6 +184,7 @@ impl Guest {
     pub fn complete_image(&mut self, pid: u32, image: &mut ProcessImage) {
         self.captured = true;
         image.pid = pid;
+        self.add_ignored_trap(image);
         self.as_told(&mut image.pending);
         self.complete_account(pid, &mut image.supplement.account);
         image.threads.iter_mut().for_each(|seen| self.complete_thread(seen));

@@ -18,16 +18,17 @@ use crate::protocol::{FromBody, Issue};
 use crate::syscall::marshal::{Memory, Request};
 
 impl Guest {
-    pub(super) fn mirror_action(&mut self, tid: u32, args: &[u64; 6]) {
-        let Some(process) = self.process_of(tid) else { return };
+    /// Returns the new action, if the call sets one.
+    pub(super) fn mirror_action(&mut self, tid: u32, args: &[u64; 6]) -> Option<SignalAction> {
+        let process = self.process_of(tid).filter(|_| args[1] != 0)?;
         let mut raw = [0; 32];
-        if args[1] != 0 && View::of(process).read(args[1], &mut raw).is_ok() {
-            let action = SignalAction::from_bytes(&raw);
-            self.send(tid, FromBody::Action(low_i32(args[0]), action), Bytes::new());
-            if action.handler == libc::SIG_IGN as u64 {
-                self.was_discarded(tid, low_i32(args[0]));
-            }
+        View::of(process).read(args[1], &mut raw).ok()?;
+        let action = SignalAction::from_bytes(&raw);
+        self.send(tid, FromBody::Action(low_i32(args[0]), action), Bytes::new());
+        if action.handler == libc::SIG_IGN as u64 {
+            self.was_discarded(tid, low_i32(args[0]));
         }
+        Some(action)
     }
 
     /// A signal from home waits here.

@@ -27,6 +27,7 @@ mod events;
 mod exchange;
 mod fetches;
 mod homeward;
+mod ignored_trap;
 mod leave;
 mod limits;
 mod mapping;
@@ -169,6 +170,7 @@ impl Guest {
             from_home: home.map(|vma| vma.start..vma.end).collect(),
             sharing: shared.map(|vma| vma.start..vma.end).collect(),
             read_only: ReadOnly::of(image),
+            ignored_trap: ignored_trap::of(image),
             borrows_memory: false,
             account,
             written: SharedWritten::default(),

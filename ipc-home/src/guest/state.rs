@@ -12,7 +12,7 @@ use migration::arrive::sharing::SharedMemory;
 use migration::process::foothold::Foothold;
 use migration::process::tracee::{Running, Stopped};
 use migration::sys::ptrace::{RESTART_ALWAYS, Registers};
-use migration::travel::image::{Rest, SpecialVma};
+use migration::travel::image::{Rest, SignalAction, SpecialVma};
 use migration::travel::layout::Side;
 use migration::travel::reports::Reports;
 use migration::travel::supplement::Account;
@@ -56,6 +56,8 @@ pub struct BodyProcess {
     pub sharing: Vec<Range<u64>>,
     /// File mappings that must not become writable.
     pub(super) read_only: ReadOnly,
+    /// Its action for SIGTRAP, if it ignores the signal.
+    pub(super) ignored_trap: Option<SignalAction>,
     /// Its memory is that of the process which made it.
     pub borrows_memory: bool,
     /// The processor time that this kernel does not count for it. That of each thread is with the thread.

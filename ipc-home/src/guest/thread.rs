@@ -53,6 +53,8 @@ pub(super) struct Thread {
     pub(super) signals: u64,
     /// Frozen at the delivery of this signal.
     pub(super) held_signal: Option<SigInfo>,
+    /// Where its `rt_sigaction` stores the former action of an ignored SIGTRAP.
+    pub(super) former_trap_at: Option<u64>,
     /// Registers to give back at the first stop of a new task.
     pub(super) first_registers: Option<(u64, u64)>,
 }
@@ -83,6 +85,7 @@ impl Thread {
             again: None,
             signals: 0,
             held_signal: None,
+            former_trap_at: None,
             first_registers: None,
         }
     }

@@ -5,10 +5,31 @@ use std::io;
 
 use crate::arrive::vessel::BuildError;
 use crate::arrive::work::Work;
+use crate::process::landing::HealingArea;
+use crate::process::remote::Remote;
+use crate::process::tracee::{Stopped, Waiter};
 use crate::procfs;
+use crate::sys::procvm;
 use crate::sys::ptrace::{self, Queue, SigInfo};
 use crate::sys::signal::{DUMPED_AT_HOME, IGNORED_BY_DEFAULT, REAL_TIME, bit, is_in};
-use crate::travel::image::{ProcessImage, ThreadImage};
+use crate::travel::image::{ProcessImage, SignalAction, ThreadImage};
+
+/// Makes a new program ignore SIGTRAP, as it would have inherited: its deputy's traps have reset the action.
+///
+/// # Errors
+/// When the process dies.
+pub fn ignore_trap(task: Stopped, waiter: &Waiter) -> Result<Stopped, BuildError> {
+    // No code of the program has run, so nothing below its stack pointer is in use.
+    let (pid, at) = (task.tid(), task.registers()?.rsp - 64);
+    let action = SignalAction { handler: libc::SIG_IGN as u64, ..SignalAction::default() };
+    let (Ok(area), Ok(())) = (HealingArea::find(pid), procvm::write(pid, at, &action.to_bytes())) else {
+        tracing::warn!(pid, "the new program does not inherit an ignored SIGTRAP");
+        return Ok(task);
+    };
+    let mut remote = Remote::healing(waiter, task, &area)?;
+    remote.must("ignoring SIGTRAP", libc::SYS_rt_sigaction, [libc::SIGTRAP as u64, at, 0, 8, 0, 0])?;
+    Ok(remote.leave()?)
+}
 
 /// Whether so many real-time signals can be queued for a process, with room to spare for what is sent until then.
 ///

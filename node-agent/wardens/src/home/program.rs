@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use migration::arrive::vessel::settled_stop;
+use migration::back::signals;
 use migration::leave::capture::{Access, capture};
 use migration::leave::deputize::deputize;
 use migration::leave::freeze::Frozen;
@@ -87,11 +88,15 @@ impl HomeWarden {
 
     async fn send_program(&mut self, pid: u32, task: Stopped) -> Result<Start, String> {
         tracing::debug!(pid, moving = self.under_way.is_some(), "a new program");
+        let ignores_trap = self.deputy.as_ref().is_some_and(|deputy| deputy.ignores_trap(pid));
         if let Some(deputy) = &mut self.deputy {
             deputy.forget(pid);
         }
         let task = task.resume_to_stop().map_err(describe)?;
-        let thread = settled_stop(&self.waiter, task).map_err(describe)?;
+        let mut thread = settled_stop(&self.waiter, task).map_err(describe)?;
+        if ignores_trap {
+            thread.task = signals::ignore_trap(thread.task, &self.waiter).map_err(describe)?;
+        }
         let mut frozen = Frozen { pid, threads: vec![thread], waits: Waits::default() };
         let Some(foothold) = self.foothold else {
             frozen.thaw();
