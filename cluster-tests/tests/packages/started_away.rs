@@ -27,6 +27,17 @@ END"#,
         ..Job::new("started_away_dask", &["python3", "dask"], "python3 sum.py")
     },
     Job {
+        prepare: r#"cat > rows.py <<'END'
+import joblib, numpy
+def row(array, index):
+    return type(array).__name__, array[index].sum()
+array = numpy.arange(1000000.0).reshape(10, -1)
+for folder in "/dev/shm", "/tmp/job":
+    print(joblib.Parallel(2, temp_folder=folder)(joblib.delayed(row)(array, index) for index in range(10)))
+END"#,
+        ..Job::new("started_away_joblib_with_an_array", &["python3", "f2py3"], "python3 rows.py")
+    },
+    Job {
         prepare: RING,
         ..Job::new(
             "started_away_mpirun_over_tcp",
