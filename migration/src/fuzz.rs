@@ -162,8 +162,9 @@ fn files_of_proc() {
         let maps = procfs::parse_maps(&text(input)).map_err(|error| error.to_string());
         Outcome::of(&maps.map(|maps| maps.iter().map(procfs::MapLine::is_special).collect::<Vec<_>>()))
     });
-    let flags: Decoder =
-        Box::new(move |input| Outcome::accepted(&procfs::parse_vm_flags(&text(input)).len().min(4)));
+    let flags: Decoder = Box::new(move |input| {
+        Outcome::accepted(&procfs::parse_smaps(&text(input)).map(|maps| maps.len().min(4)).ok())
+    });
     let stat: Decoder =
         Box::new(move |input| Outcome::of(&procfs::parse_stat(&text(input)).ok_or("no name")));
     let status: Decoder = Box::new(move |input| {

@@ -6,7 +6,6 @@ mod signals;
 pub use relatives::{children, is_forked_worker};
 pub use signals::{Signals, signals};
 
-use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -71,25 +70,30 @@ fn are_apart(maps: &[MapLine]) -> bool {
     maps.is_sorted_by(|before, after| before.end <= after.start)
 }
 
-/// The `VmFlags` of each mapping, by its start address.
+/// Returns the mappings of a process, each with its `VmFlags`.
+///
+/// Both come from one entry of `/proc/PID/smaps`. Two reads could not be joined by address: a stack grows in between.
 ///
 /// # Errors
-/// When `/proc/PID/smaps` cannot be read.
-pub fn vm_flags(pid: u32) -> io::Result<HashMap<u64, Vec<String>>> {
-    Ok(parse_vm_flags(&text(format!("/proc/{pid}/smaps"))?))
+/// When the file cannot be read, or is not of the documented form.
+pub fn maps_with_flags(pid: u32) -> io::Result<Vec<(MapLine, Vec<String>)>> {
+    parse_smaps(&text(format!("/proc/{pid}/smaps"))?)
 }
 
-pub(crate) fn parse_vm_flags(text: &str) -> HashMap<u64, Vec<String>> {
-    let mut found = HashMap::new();
-    let mut start = 0;
+pub(crate) fn parse_smaps(text: &str) -> io::Result<Vec<(MapLine, Vec<String>)>> {
+    let mut maps: Vec<(MapLine, Vec<String>)> = Vec::new();
+    let mut header = None;
     for line in text.lines() {
         if let Some(flags) = line.strip_prefix("VmFlags:") {
-            found.insert(start, flags.split_whitespace().map(str::to_owned).collect());
+            let map: MapLine = header.take().ok_or_else(bad)?;
+            // A running program may have merged mappings that were already listed. The later entry is the newer one.
+            maps.truncate(maps.partition_point(|(earlier, _)| earlier.end <= map.start));
+            maps.push((map, flags.split_whitespace().map(str::to_owned).collect()));
         } else if let Some(map) = map_line(line) {
-            start = map.start;
+            header = Some(map);
         }
     }
-    found
+    Ok(maps)
 }
 
 /// Whether the kernel lets a process write to the file of this mapping through it, now or after `mprotect`.
@@ -324,7 +328,8 @@ mod tests {
         while maps(pid).is_ok_and(|maps| !maps.iter().any(|map| map.name.ends_with('\u{fffd}'))) {
             std::thread::yield_now();
         }
-        let seen = (command(pid), stat_field(pid, 22), state(&pid.to_string()), maps(pid), vm_flags(pid));
+        let seen =
+            (command(pid), stat_field(pid, 22), state(&pid.to_string()), maps(pid), maps_with_flags(pid));
         child.kill().expect("it can be killed");
         child.wait().expect("it was killed");
         assert_eq!(seen.0.expect("a name"), "\u{fffd}) S \u{fffd}");
@@ -335,10 +340,25 @@ mod tests {
     }
 
     #[test]
+    fn a_later_entry_of_smaps_replaces_those_that_it_overlaps() {
+        let entry = |range, flags| format!("{range} rw-p 00000000 00:00 0\nSize: 4 kB\nVmFlags: {flags}\n");
+        let text = [entry("1000-2000", "rd"), entry("3000-4000", "rd"), entry("3000-6000", "gd")].concat();
+        let found: Vec<_> =
+            parse_smaps(&text).unwrap().into_iter().map(|(map, flags)| (map.end, flags.concat())).collect();
+        assert_eq!(found, [(0x2000, "rd".to_owned()), (0x6000, "gd".to_owned())]);
+        assert!(parse_smaps("no mapping\nVmFlags: rd\n").is_err());
+    }
+
+    #[test]
     fn this_process_reads_itself() {
         let pid = std::process::id();
         assert!(maps(pid).expect("own maps").iter().any(|map| map.name == "[stack]"));
-        assert!(vm_flags(pid).expect("own smaps").values().any(|flags| flags.contains(&"gd".to_owned())));
+        assert!(
+            maps_with_flags(pid)
+                .expect("own smaps")
+                .iter()
+                .any(|(_, flags)| flags.contains(&"gd".to_owned()))
+        );
         assert!(threads(pid).expect("own threads").contains(&pid));
         assert!(stat_field(pid, 22).expect("own start time") > 0);
     }

@@ -87,6 +87,41 @@ CASE(many_mappings)
     }
 }
 
+static _Atomic int has_to_grow = 1;
+
+/* Extends a mapping downwards page by page, so that its start differs between any two reads of /proc, and checks the pages. */
+static void *grow_downwards(void *unused)
+{
+    const long pages = 32768, step = PAGE / sizeof(long);
+
+    while (has_to_grow) {
+        int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_GROWSDOWN | MAP_FIXED_NOREPLACE;
+        long *top = mmap((void *)(1ul << 40), PAGE, READ_WRITE, flags, -1, 0), count = 0;
+
+        NEED(top != MAP_FAILED);
+        for (; count < pages && has_to_grow; count++) {
+            top[-count * step] = count + 1;
+            for (volatile int spin = 0; spin < 100000; spin++)
+                ;
+        }
+        for (long page = 0; page < count; page++)
+            NEED(top[-page * step] == page + 1);
+        NEED(munmap(top - count * step, (count + 1) * PAGE) == 0);
+    }
+    return unused;
+}
+
+CASE(stack_that_grows_during_a_move)
+{
+    pthread_t thread;
+
+    NEED(setrlimit(RLIMIT_STACK, &(struct rlimit){256 * MIB, 256 * MIB}) == 0);
+    NEED(pthread_create(&thread, NULL, grow_downwards, NULL) == 0);
+    EVERYWHERE;
+    has_to_grow = 0;
+    NEED(pthread_join(thread, NULL) == 0);
+}
+
 /* MADV_GUARD_INSTALL, where the kernel has it. */
 CASE(guard_pages)
 {

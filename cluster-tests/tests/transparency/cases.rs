@@ -71,6 +71,7 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("many_mappings", Moves),
     ("too_many_mappings", Stays("no more than 30,000")),
     ("too_many_mappings_that_were_made_away", ComesHome("shmdt")),
+    ("stack_that_grows_during_a_move", Moves),
     ("guard_pages", Moves),
     ("guard_pages_in_files", Moves),
     ("private_pages_of_a_truncated_file", Moves),

@@ -76,6 +76,11 @@ impl Staging {
         if layout.vmas.iter().any(|vma| self.occupied.overlaps(&(vma.start..vma.end))) {
             return Err(io::Error::other("the program has just mapped something at homing's addresses"));
         }
+        // Staged pages cannot become part of a stack, and would be lost. Release 162d9ef sends them for one that is growing.
+        let is_staged = |vma: &Vma| self.staged.overlaps(&(vma.start..vma.end));
+        if layout.vmas.iter().any(|vma| vma.backing == Backing::Stack && is_staged(vma)) {
+            return Err(io::Error::other("a stack has grown over memory that was already copied"));
+        }
         Ok(())
     }
 
@@ -229,6 +234,16 @@ mod tests {
             advice: Default::default(),
         };
         Layout { vmas: starts.iter().map(vma).collect(), ..Layout::default() }
+    }
+
+    #[test]
+    fn a_stack_over_staged_memory_is_refused() {
+        let mut layout = layout(&[1 << 40]);
+        let mut staging = Staging::default();
+        staging.reserve(&(layout.vmas[0].start..layout.vmas[0].end), &layout).expect("a place");
+        staging.check(&layout).unwrap();
+        layout.vmas[0].backing = Backing::Stack;
+        assert!(staging.check(&layout).is_err());
     }
 
     #[test]

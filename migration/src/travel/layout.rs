@@ -1,6 +1,5 @@
 //! The mappings of a process as a wire type, and the reasons for which a mapping cannot move.
 
-use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -58,11 +57,10 @@ pub enum Side {
 /// # Errors
 /// When `/proc/PID` cannot be read.
 pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<Tie>)> {
-    let flags = procfs::vm_flags(pid)?;
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let mut layout = Layout::default();
     let mut ties = Vec::new();
-    for map in procfs::maps(pid)? {
+    for (map, flags) in procfs::maps_with_flags(pid)? {
         let homings_own = match side {
             Side::Home | Side::HomeTracked => scratch::is_left_behind(&map, &memory),
             Side::Guest { own, special, .. } => {
@@ -101,15 +99,7 @@ pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<Tie>)> {
     Ok((layout, ties))
 }
 
-fn classify(
-    pid: u32,
-    map: &MapLine,
-    flags: &HashMap<u64, Vec<String>>,
-    side: &Side,
-    ties: &mut Vec<Tie>,
-) -> Vma {
-    let none = Vec::new();
-    let flags = flags.get(&map.start).unwrap_or(&none);
+fn classify(pid: u32, map: &MapLine, flags: &[String], side: &Side, ties: &mut Vec<Tie>) -> Vma {
     let has = |flag: &str| flags.iter().any(|found| found == flag);
     let mut tie = |reason| ties.push(Tie::of(map, reason));
     let memory = match side {
@@ -135,9 +125,7 @@ fn classify(
         Side::Guest { .. } => has("um"),
     };
     let backing = if let Some((memory, offset)) = memory {
-        // What a running program has just mapped is not among the flags yet.
-        let writes = has("sh") || map.protection & libc::PROT_WRITE.unsigned_abs() != 0;
-        Backing::Shared { memory, offset, writes }
+        Backing::Shared { memory, offset, writes: has("sh") }
     } else if from_home {
         Backing::Home
     } else if has("gd") {
@@ -226,7 +214,7 @@ mod tests {
             inode: 7,
             name: name.to_owned(),
         };
-        let flags = HashMap::from([(0x1000, vec!["sh".to_owned()])]);
+        let flags = ["sh".to_owned()];
         let mut ties = Vec::new();
         let vma = classify(0, &map, &flags, &Side::Home, &mut ties);
         assert!(matches!(vma.backing, Backing::Home | Backing::Shared { .. }));
