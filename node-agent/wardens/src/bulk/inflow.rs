@@ -200,7 +200,8 @@ impl Inflow {
 
     pub(super) fn fail(&self, transfer: u64, reason: String) {
         if let Entry::Vacant(first) = self.state.borrow_mut().failures.entry(transfer) {
-            tracing::error!(transfer, %reason, "memory cannot be taken in");
+            // The sender gets the reason. It either fails the move with it, or sends everything again after the freeze.
+            tracing::info!(transfer, %reason, "memory cannot be taken in");
             first.insert(reason);
         }
         let mut state = self.state.borrow_mut();
