@@ -5,6 +5,9 @@ use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::thread;
+
+use migration::arrive::groups;
 
 /// Tells the manager that the agent serves, as sd_notify(3) does: one of `Type=notify` waits for it.
 ///
@@ -17,4 +20,16 @@ pub(crate) fn tell_ready() -> io::Result<()> {
         None => SocketAddr::from_pathname(&socket)?,
     };
     UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(drop)
+}
+
+/// Runs the main process of the unit for guests. It never ends, because systemd removes the group of a unit without processes.
+///
+/// # Errors
+/// When the unit's groups cannot be prepared.
+pub(crate) fn hold_guest_cgroup() -> io::Result<()> {
+    groups::accept_delegation()?;
+    tell_ready()?;
+    loop {
+        thread::park();
+    }
 }

@@ -6,6 +6,7 @@
 
 mod ground;
 mod journey;
+mod systemd;
 
 use std::process::ExitCode;
 
@@ -37,7 +38,15 @@ fn main() -> ExitCode {
         }),
         None => tests,
     };
-    tests.run()
+    if !is_full() {
+        return tests.run();
+    }
+    let with_systemd = Ground::Machines(Machine { has_systemd: true, ..Machine::with(Kernel::Linux61) });
+    let tests =
+        tests.on(with_systemd, "guests_stay_in_the_subtree_that_systemd_delegates", systemd::delegation);
+    let Some(released) = std::env::var_os(ANOTHER_VERSION) else { return tests.run() };
+    let upgrade = move |ground| systemd::upgrade(ground, released.as_ref());
+    tests.on(with_systemd, "guests_of_another_version_outlive_an_upgrade_under_systemd", upgrade).run()
 }
 
 /// Names a `homing` of another version: of the last release, before a new one.
@@ -66,7 +75,7 @@ fn all_pairs() -> Vec<[Ground; 2]> {
 
 /// For the name of a test.
 fn name(ground: Ground) -> String {
-    let Ground::Machines(Machine { kernel, processor, has_vdso }) = ground else {
+    let Ground::Machines(Machine { kernel, processor, has_vdso, .. }) = ground else {
         return "this_kernel".into();
     };
     let vdso = if has_vdso { "" } else { "_without_vdso" };

@@ -1,7 +1,7 @@
 //! The control groups of families: what each may take of its guest.
 //!
 //! ```text
-//! the nearest group, from the warden's own one upwards, that may have limited ones below it
+//! the group that systemd delegates; without systemd, the nearest above the warden that may have limited subgroups
 //! └── homing-guest-NODE-WARDEN   one family: its memory, its threads, its weight for the processors
 //! ```
 //! The first process of a family enters them before it starts any other, and as the last one it leaves and removes them:
@@ -12,6 +12,7 @@
 //! some ninety packages, a client of D-Bus among them, `libcgroups` the formats of containers, and `controlgroup` knows
 //! version 1 only.
 
+mod delegation;
 mod hierarchy;
 mod tree;
 
@@ -27,8 +28,9 @@ use rustix::fs::{AtFlags, unlinkat};
 use rustix::io::Errno;
 use transport::NodeId;
 
+pub use delegation::{Delegation, GUESTS_UNIT, accept_delegation, is_systemd_booted};
 pub use hierarchy::CONTROLLERS;
-use hierarchy::{Hierarchy, groups_of, hierarchies};
+use hierarchy::{Hierarchy, groups_of, hierarchies, hierarchies_with};
 pub use tree::{Tree, entrance};
 
 /// The groups of one family, one in each hierarchy that limits something here.
@@ -114,7 +116,7 @@ pub(crate) struct WayOut(Vec<Door>);
 struct Door {
     roof: File,
     name: String,
-    /// Takes processes into the group that this one came from.
+    /// Takes processes out of the family's group.
     own: File,
 }
 
@@ -140,8 +142,11 @@ impl WayOut {
 
 /// Removes the groups of families that have ended at one blow, with the process that was to do it.
 pub fn sweep() {
-    let roofs = hierarchies().into_iter().map(|hierarchy| hierarchy.roof);
-    let groups = roofs.flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
+    // Wardens of versions that ignore systemd create their groups as if there were none.
+    let all =
+        [Delegation::current(), Delegation::Unmanaged].into_iter().flat_map(|one| hierarchies_with(&one));
+    let roofs: BTreeSet<PathBuf> = all.map(|hierarchy| hierarchy.roof).collect();
+    let groups = roofs.into_iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
     // The kernel keeps those that have a process.
     groups.filter(|group| is_family(group)).for_each(|group| drop(fs::remove_dir(group)));
 }
@@ -175,6 +180,19 @@ pub fn controllers() -> Vec<&'static str> {
     let found = hierarchies();
     let is_there = |name: &&str| found.iter().any(|hierarchy| hierarchy.controllers.contains(name));
     CONTROLLERS.into_iter().filter(is_there).collect()
+}
+
+/// Returns how many more bytes all guests together may use, if their unit has a `MemoryMax=`.
+#[must_use]
+pub fn memory_left_bytes() -> Option<u64> {
+    let delegation @ Delegation::Unit(_) = Delegation::current() else { return None };
+    hierarchies_with(&delegation).iter().find_map(|hierarchy| memory_left_in(&hierarchy.roof))
+}
+
+fn memory_left_in(group: &Path) -> Option<u64> {
+    let number = |file| fs::read_to_string(group.join(file)).ok()?.trim().parse::<u64>().ok();
+    let versions = [("memory.max", "memory.current"), ("memory.limit_in_bytes", "memory.usage_in_bytes")];
+    versions.into_iter().find_map(|(limit, usage)| Some(number(limit)?.saturating_sub(number(usage)?)))
 }
 
 /// Whether a group belongs to one family.

@@ -4,15 +4,18 @@
 //! are to go on. So each of them leaves that group as soon as it begins:
 //!
 //! ```text
-//! system.slice
-//! ├── homing.service      the manager's: the agent
+//! services
+//! ├── homing              the manager's: the agent
 //! └── homing-outlives     wardens, parents of jobs, and all that these start
 //! ```
 //! It is beside the manager's, so that what limits the two together still does. The unit that comes with homing has its
 //! manager end the agent alone, and says so in [`KILL_MODE`]: there all stay, and its own limits hold for all.
+//! systemd is asked for a scope instead, because it must be the only writer of its tree.
 //!
 //! Only the trees of groups by which managers know processes matter: the one of version 2, and those of version 1 that have
 //! a name and limit nothing.
+
+mod scope;
 
 use std::collections::BTreeSet;
 use std::env;
@@ -21,7 +24,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use migration::arrive::groups::{Tree, entrance};
+use migration::arrive::groups::{Tree, entrance, is_systemd_booted};
 
 /// Moves this process, with all that it will start, out of the group in which a manager would end it with its agent. Where
 /// the group is, is written down in `records`, for whoever sweeps there.
@@ -30,6 +33,12 @@ use migration::arrive::groups::{Tree, entrance};
 #[must_use]
 pub fn outlive_agent(records: &Path) -> Outliving {
     if env::var_os(KILL_MODE).is_some_and(|mode| mode == KILLS_AGENT_ALONE) {
+        return Outliving(Vec::new());
+    }
+    if is_systemd_booted() {
+        if let Err(error) = scope::enter() {
+            tracing::warn!(%error, "no scope from systemd: stopping the agent's unit ends this process, too");
+        }
         return Outliving(Vec::new());
     }
     let text = |path| fs::read_to_string(path).unwrap_or_default();

@@ -10,6 +10,7 @@ use cluster::membership::node_number;
 use cluster::swim::{Start, Swim};
 use machine::config::{Dirs, NodeFile, Ports, read_json, write_json};
 use machine::proc;
+use migration::arrive::groups::{Delegation, GUESTS_UNIT};
 use ports::users::Trust;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
@@ -120,6 +121,9 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
         options.socket.display(),
         node.listen
     );
+    if Delegation::current() == Delegation::Missing {
+        tracing::warn!("guests have only per-process limits until {GUESTS_UNIT} runs; see `homing doctor`");
+    }
     if let Err(error) = service::tell_ready() {
         tracing::warn!(%error, "whoever has started this agent does not know that it serves");
     }

@@ -202,6 +202,9 @@ pub enum Verb {
     /// Try whether programs can leave this machine and come to it; started by an agent
     #[command(hide = true, name = TRIAL_VERB)]
     Trial,
+    /// Hold the control group for guests; started by homing-guests.service
+    #[command(hide = true)]
+    GuestCgroup,
     /// Time out the calls of a program that has come home; started by a warden
     #[command(hide = true, name = migration::back::timeouts::VERB)]
     EndWaits {

@@ -127,6 +127,9 @@ fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
         Verb::Warden(args) => keep(&args),
         Verb::EndWaits { waits } => migration::back::timeouts::end_in_time(&waits)
             .map_err(|error| Failure::new(ExitCode::Failed, "cannot time out calls", error)),
+        Verb::GuestCgroup => crate::service::hold_guest_cgroup().map_err(|error| {
+            Failure::new(ExitCode::Failed, "cannot hold the control group for guests", error)
+        }),
         Verb::Trial => crate::trial::main(),
         Verb::NodeInit { .. } | Verb::DevKeeper { .. } | Verb::JobProgram { .. } => Ok(()),
     }

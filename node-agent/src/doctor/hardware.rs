@@ -4,17 +4,16 @@ use std::path::Path;
 
 use machine::config::Dirs;
 use machine::proc;
-use migration::arrive::groups;
 use rustix::fs::{Access, access};
 
-use super::{Check, read};
+use super::{Check, cgroups, read};
 
 pub(super) fn checks(dirs: &Dirs) -> Vec<Check> {
     vec![
         processor(),
         memory(proc::memory_free_bytes()),
         clock_source(&read("/sys/devices/system/clocksource/clocksource0/current_clocksource")),
-        cgroups(&groups::controllers()),
+        cgroups::check(),
         directory("run directory", &dirs.run),
         directory("state directory", &dirs.state),
         directory("/dev/shm", Path::new("/dev/shm")),
@@ -48,16 +47,6 @@ fn clock_source(source: &str) -> Check {
     }
 }
 
-fn cgroups(controllers: &[&str]) -> Check {
-    let missing: Vec<&str> =
-        groups::CONTROLLERS.into_iter().filter(|wanted| !controllers.contains(wanted)).collect();
-    if missing.is_empty() {
-        return Check::ok("cgroups", format!("bound bodies in {}", controllers.join(", ")));
-    }
-    let detail = format!("none for {}: bodies have the limits of processes alone", missing.join(", "));
-    Check::note("cgroups", detail, "mount /sys/fs/cgroup writable, which most containers do not have")
-}
-
 /// Looks at the directory, or at what it would be made in.
 fn directory(name: &'static str, path: &Path) -> Check {
     let existing = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new("/"));
@@ -85,8 +74,6 @@ mod tests {
         assert_eq!(clock_source("hpet").state, State::Note);
         assert_eq!(clock_source("tsc").state, State::Ok);
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(cgroups(&["memory", "pids", "cpu"]).state, State::Ok);
-        assert!(cgroups(&["pids"]).detail.contains("memory, cpu"));
         assert_eq!(directory("run directory", &dir.path().join("a/b")).state, State::Ok);
         assert_eq!(directory("run directory", Path::new("/dev/null/x")).state, State::Fail);
     }

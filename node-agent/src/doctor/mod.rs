@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use crate::api::Passages;
 
+mod cgroups;
 mod hardware;
 mod kernel;
 mod network;

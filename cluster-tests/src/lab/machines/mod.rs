@@ -32,13 +32,15 @@ pub struct Machine {
     pub processor: Processor,
     /// Whether its programs can read clocks without a system call.
     pub has_vdso: bool,
+    /// Whether systemd is its first process. It loads units from [`UNITS`] only.
+    pub has_systemd: bool,
 }
 
 impl Machine {
     /// One with this kernel and a common processor.
     #[must_use]
     pub fn with(kernel: Kernel) -> Machine {
-        Machine { kernel, processor: Processor::Haswell, has_vdso: true }
+        Machine { kernel, processor: Processor::Haswell, has_vdso: true, has_systemd: false }
     }
 }
 
@@ -105,8 +107,9 @@ impl Emulated {
         // The newer kernel restricts `/proc/PID/mem` as Linux 7.1 does by default.
         let forcing = if machine.kernel == Kernel::Linux61 { "always" } else { "ptrace" };
         let kernel_line = format!(
-            "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable proc_mem.force_override={forcing} vdso={} NAME={} HOMING={} PROGRAMS={} SHARED={}",
+            "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable proc_mem.force_override={forcing} vdso={} UNITS={} NAME={} HOMING={} PROGRAMS={} SHARED={}",
             u8::from(machine.has_vdso),
+            if machine.has_systemd { UNITS } else { "" },
             spec.name,
             homing()?.display(),
             programs.display(),
@@ -170,6 +173,9 @@ impl Emulated {
         Ok(())
     }
 }
+
+/// The unit directory of a machine with systemd.
+pub const UNITS: &str = "/etc/lab-units";
 
 /// Where machines take orders.
 const PORT: u16 = 7000;

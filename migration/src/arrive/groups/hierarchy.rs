@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
 
+use super::delegation::{Delegation, GUESTS_UNIT, IDLE};
 use super::tree::Tree;
 
 /// A tree of control groups that limits something which matters.
@@ -12,7 +13,7 @@ use super::tree::Tree;
 pub(super) struct Hierarchy {
     /// The group that may have limited ones below it.
     pub(super) roof: PathBuf,
-    /// The one that this process is in.
+    /// Where the last process of a family goes in order to remove the family's group.
     pub(super) own: PathBuf,
     /// Of [`CONTROLLERS`].
     pub(super) controllers: Vec<&'static str>,
@@ -20,9 +21,31 @@ pub(super) struct Hierarchy {
 
 /// All that this process may use.
 pub(super) fn hierarchies() -> Vec<Hierarchy> {
+    hierarchies_with(&Delegation::current())
+}
+
+/// Returns those that this process could use with this delegation.
+pub(super) fn hierarchies_with(delegation: &Delegation) -> Vec<Hierarchy> {
     let (mounts, own) = (text("/proc/self/mountinfo"), text("/proc/self/cgroup"));
     let usable = |hierarchy: &Hierarchy| access(&hierarchy.roof, Access::WRITE_OK).is_ok();
-    mounts.lines().filter_map(|line| hierarchy(line, &own)).filter(usable).collect()
+    mounts.lines().filter_map(|line| choose(line, &own, delegation)).filter(usable).collect()
+}
+
+/// Chooses where families get their groups in one mounted tree, for a process in the groups `own`.
+fn choose(mount: &str, own: &str, delegation: &Delegation) -> Option<Hierarchy> {
+    match delegation {
+        Delegation::Unit(groups) => delegated(mount, groups),
+        Delegation::Missing => None,
+        Delegation::Unmanaged => hierarchy(mount, own),
+    }
+}
+
+/// Returns the subtree of the unit for guests, whose process was started in `groups`.
+pub(super) fn delegated(mount: &str, groups: &str) -> Option<Hierarchy> {
+    let Group { path: roof, controllers, .. } = group(mount, groups)?;
+    let controllers = controllers.unwrap_or_else(|| among(&text(roof.join("cgroup.controllers"))));
+    // In a tree of version 1 whose controller is not delegated, the process is in one of systemd's own groups.
+    roof.ends_with(GUESTS_UNIT).then(|| Hierarchy { own: roof.join(IDLE), roof, controllers })
 }
 
 /// The groups in which a process is, in all trees that limit something which matters.
@@ -114,7 +137,32 @@ mod tests {
         }
     }
 
-    /// As systemd starts a service: its own group has the agent's below it, and no process.
+    #[test]
+    fn with_systemd_only_the_delegated_subtree_is_used() {
+        let root = tempfile::tempdir().unwrap();
+        let unit = root.path().join(GUESTS_UNIT);
+        for group in [root.path().join("system.slice"), unit.clone()] {
+            fs::create_dir(&group).unwrap();
+            fs::write(group.join("cgroup.controllers"), "io memory pids\n").unwrap();
+        }
+        let mount = format!("36 20 0:32 / {} rw - cgroup2 cgroup2 rw,nsdelegate", root.path().display());
+        let found = |delegation| choose(&mount, "0::/system.slice/homing.service\n", &delegation);
+        assert_eq!(found(Delegation::Unmanaged).unwrap().roof, root.path().join("system.slice"));
+        assert_eq!(found(Delegation::Missing), None);
+        let expected = Hierarchy { own: unit.join("idle"), roof: unit, controllers: vec!["memory", "pids"] };
+        assert_eq!(found(Delegation::Unit("0::/homing-guests.service\n".into())), Some(expected));
+    }
+
+    #[test]
+    fn in_version_1_only_delegated_controllers_are_used() {
+        let unit = Delegation::Unit("8:pids:/homing-guests.service\n4:memory:/system.slice\n".into());
+        let found = |mount| choose(mount, OWN, &unit).map(|found| found.roof);
+        let pids = found("31 20 0:28 / /pids rw - cgroup none rw,pids");
+        assert_eq!(pids, Some("/pids/homing-guests.service".into()));
+        assert_eq!(found("30 20 0:27 / /memory rw - cgroup none rw,memory"), None);
+    }
+
+    /// As a container manager starts it: its own group has the agent's below it, and no process.
     #[test]
     fn in_version_2_the_nearest_group_without_processes_is_used() {
         let root = tempfile::tempdir().unwrap();

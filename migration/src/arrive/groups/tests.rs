@@ -16,6 +16,16 @@ fn a_group_weighs_as_much_as_a_process_as_nice_as_it() {
     assert_eq!([0, 1, 5, 10, 19].map(shares), [1024, 819, 336, 110, 15]);
 }
 
+#[test]
+fn the_memory_left_is_the_limit_less_the_usage() {
+    let group = tempfile::tempdir().unwrap();
+    fs::write(group.path().join("memory.current"), "300\n").unwrap();
+    for (limit, left) in [("max\n", None), ("1000\n", Some(700)), ("200\n", Some(0))] {
+        fs::write(group.path().join("memory.max"), limit).unwrap();
+        assert_eq!(memory_left_in(group.path()), left, "{limit}");
+    }
+}
+
 /// A thread of this process stands for a family's first one.
 #[test]
 fn a_family_that_takes_too_much_is_killed_and_counted() {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use machine::proc;
+use migration::arrive::groups;
 use tokio::sync::oneshot;
 use transport::NodeId;
 use wardens::control::Offer;
@@ -132,7 +133,7 @@ impl Agent {
         }
         let all = Capacity {
             cpu: proc::cpu(),
-            memory_free_bytes: proc::memory_free_bytes(),
+            memory_free_bytes: proc::memory_free_bytes().min(groups::memory_left_bytes().unwrap_or(u64::MAX)),
             families: self.programs.families.guests().count(),
             allow_root: self.programs.nursery.allow_root,
         };

@@ -1,0 +1,171 @@
+//! The shipped units under a real systemd.
+
+use std::fs;
+use std::io::Write;
+use std::path::Path;
+use std::process::ChildStdin;
+
+use cluster_tests::lab::machines::UNITS;
+use cluster_tests::lab::{AGENT_LOG, Ground, Lab, LabNode, Program, Running, User, homing, programs};
+use cluster_tests::programs::HostileProgram;
+use cluster_tests::support::{PATIENCE, migrate, try_to_migrate, wait_for};
+
+/// `n2` has systemd and is the guest: first with an agent that was started by hand, then with the units.
+pub(crate) fn delegation(ground: Ground) {
+    let lab = lab(ground);
+    lab.start_cluster().unwrap();
+    let node = lab.node(2);
+
+    assert!(doctor(node).contains("homing-guests.service is not running"));
+    let mut early = Guest::start(&lab, "1");
+    early.go_away(&lab);
+    assert_eq!(shell(node, FAMILIES), "");
+    let scope = shell(node, "cat /proc/$(pgrep -of 'homing warde[n]')/cgroup");
+    assert!(scope.starts_with("0::/system.slice/homing-outlives-") && scope.ends_with(".scope"), "{scope}");
+
+    // As a version that ignores systemd leaves it behind.
+    shell(node, "mkdir /sys/fs/cgroup/system.slice/homing-guest-old");
+    install_units(node);
+    lab.wait_for_members().unwrap();
+    assert!(doctor(node).contains("limited in memory, pids, cpu, below homing-guests.service"));
+    let mut guest = Guest::start(&lab, "200 later");
+    guest.go_away(&lab);
+    let family = shell(node, FAMILIES);
+    assert!(family.starts_with(&format!("{SUBTREE}/homing-guest-")) && !family.contains('\n'), "{family}");
+    assert_eq!(shell(node, &format!("cat {SUBTREE}/cpu.weight")), "10");
+
+    let limits = || shell(node, &format!("cd {family} && cat memory.max pids.max cpu.max"));
+    let before = limits();
+    assert!(before.ends_with("\n4352\nmax 100000") && !before.starts_with("max"), "{before}");
+    shell(node, "systemctl daemon-reload && systemctl restart homing");
+    shell(node, "systemctl stop homing && systemctl start homing && ! systemctl restart homing-guests");
+    lab.wait_for_members().unwrap();
+    assert_eq!(limits(), before);
+    assert_eq!([early.ask("check"), guest.ask("check")], ["ok"; 2]);
+    migrate(&lab, early.running.pid(), "home");
+
+    shell(node, "systemctl kill --kill-whom=main --signal=KILL homing-guests");
+    wait_for("the end of the unit's main process", || {
+        shell(node, "systemctl show --value --property=MainPID homing-guests") == "0"
+    });
+    assert_eq!((limits(), guest.ask("check")), (before, "ok".to_owned()));
+
+    shell(node, "systemctl set-property homing-guests MemoryMax=60M");
+    let large = Guest::start(&lab, "64");
+    let refusal = try_to_migrate(&lab, large.running.pid(), "n2").unwrap_err();
+    assert!(refusal.contains(" MiB free, the program needs "), "{refusal}");
+    writeln!(guest.input, "grow").unwrap();
+    assert_eq!(guest.running.finish(PATIENCE).unwrap().code, 128 + 9);
+    wait_for("the removal of the family's group and of the scope", || shell(node, ALL_GROUPS).is_empty());
+    wait_for("a new main process of the unit", || {
+        shell(node, "systemctl show --value --property=MainPID homing-guests") != "0"
+    });
+    shell(node, "systemctl is-active homing && systemctl kill homing-guests");
+    wait_for("the end of the unit", || node.run(&["test", "-e", SUBTREE]).is_err());
+}
+
+/// A guest that a version without delegation has placed in `system.slice` outlives the upgrade.
+pub(crate) fn upgrade(ground: Ground, released: &Path) {
+    let lab = lab(ground);
+    let node = lab.node(2);
+    let shared = programs().unwrap().join("lab-another-version");
+    fs::copy(released, &shared).unwrap();
+    node.play_version(shared);
+    lab.start_cluster().unwrap();
+    let mut guest = Guest::start(&lab, "1");
+    guest.go_away(&lab);
+
+    install_units(node);
+    assert_eq!(guest.ask("check"), "ok");
+    println!("after the upgrade: {}", shell(node, FAMILIES));
+    migrate(&lab, guest.running.pid(), "home");
+    let dry_run = ["move", "--dry-run", &guest.running.pid().to_string(), "n2"];
+    wait_for("the new agent", || lab.node(1).homing(&dry_run).unwrap().code == 0);
+    guest.go_away(&lab);
+    wait_for("no group outside the subtree", || {
+        shell(node, ALL_GROUPS).lines().all(|group| group.starts_with(SUBTREE))
+    });
+    assert!(shell(node, FAMILIES).starts_with(SUBTREE));
+    assert_eq!(guest.ask("check"), "ok");
+}
+
+fn lab(ground: Ground) -> Lab {
+    let lab = Lab::mixed(&[Ground::Namespaces, ground]).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    lab.node(1).install(&HostileProgram::Limits.build(directory.path()).unwrap(), PROGRAM).unwrap();
+    lab
+}
+
+/// Replaces the running agent by the service.
+fn install_units(node: &LabNode) {
+    let log = format!("[Service]\nStandardOutput=append:{AGENT_LOG}\n");
+    for (name, text) in [
+        ("homing.service", include_str!("../../../node-agent/homing.service")),
+        ("homing-guests.service", include_str!("../../../node-agent/homing-guests.service")),
+    ] {
+        node.write_file(&format!("{UNITS}/{name}"), format!("{text}{log}").as_bytes()).unwrap();
+    }
+    let program = homing().unwrap().display().to_string();
+    shell(node, &format!("mount -t tmpfs bin /usr/local/bin && ln -s {program} /usr/local/bin/homing"));
+    let agent = shell(node, "pgrep -of ' agen[t] '");
+    node.run(&["kill", &agent]).unwrap();
+    wait_for("the end of the agent", || node.run(&["kill", "-0", &agent]).is_err());
+    shell(node, "systemctl daemon-reload && systemctl start homing");
+}
+
+fn doctor(node: &LabNode) -> String {
+    let text = node.homing(&["doctor"]).unwrap().text();
+    println!("{text}");
+    text
+}
+
+#[track_caller]
+fn shell(node: &LabNode, script: &str) -> String {
+    let finished = node.exec(&Program::new("sh").args(&["-c", script]).user(User::Root)).unwrap();
+    let finished = finished.finish(2 * PATIENCE).unwrap();
+    assert_eq!(finished.code, 0, "{script}: {}\n{}", String::from_utf8_lossy(&finished.errors), node.logs());
+    finished.text()
+}
+
+/// `limits.c` with a heap of some MiB, started at `n1`.
+struct Guest {
+    running: Running,
+    input: ChildStdin,
+}
+
+impl Guest {
+    fn start(lab: &Lab, arguments: &str) -> Guest {
+        // The machines have different CPUs.
+        let script = format!("exec \"$0\" run --cpu-baseline x86-64-v2 -- {PROGRAM} heap {arguments}");
+        let program = Program::new("sh").args(&["-c", &script, &homing().unwrap().display().to_string()]);
+        let mut running = lab.node(1).exec(&program.user(User::Worker)).unwrap();
+        running.wait_for_output(PATIENCE, |output| output == b"ready\n").unwrap();
+        Guest { input: running.stdin().unwrap(), running }
+    }
+
+    /// Moves it to `n2`. The emulator may miss the agent's deadline while it translates a warden's code for the first time.
+    fn go_away(&self, lab: &Lab) {
+        wait_for("an answer from n2", || match try_to_migrate(lab, self.running.pid(), "n2") {
+            Ok(()) => true,
+            Err(reason) if reason.contains("gave no answer") => false,
+            Err(reason) => panic!("{reason}\n{}", lab.node(2).logs()),
+        });
+    }
+
+    fn ask(&mut self, command: &str) -> String {
+        let before = self.running.output_so_far().len();
+        writeln!(self.input, "{command}").unwrap();
+        self.running.wait_for_output(PATIENCE, |output| output[before..].ends_with(b"\n")).unwrap();
+        String::from_utf8_lossy(&self.running.output_so_far()[before..]).trim().to_owned()
+    }
+}
+
+const PROGRAM: &str = "/tmp/limits";
+const SUBTREE: &str = "/sys/fs/cgroup/homing-guests.service";
+
+const ALL_GROUPS: &str =
+    "find /sys/fs/cgroup -ignore_readdir_race -name 'homing-guest-*' -o -name 'homing-outlives*'";
+
+/// Lists the groups of families, except those of the agent's trial migrations, whose node ID is zero.
+const FAMILIES: &str =
+    "find /sys/fs/cgroup -ignore_readdir_race -name 'homing-guest-*' ! -name 'homing-guest-00000000*'";

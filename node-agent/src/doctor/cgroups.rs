@@ -1,0 +1,65 @@
+//! Whether control groups can limit guests.
+
+use migration::arrive::groups::{self, CONTROLLERS, Delegation, GUESTS_UNIT};
+
+use super::Check;
+
+pub(super) fn check() -> Check {
+    judge(&Delegation::current(), &groups::controllers())
+}
+
+fn judge(delegation: &Delegation, controllers: &[&str]) -> Check {
+    let missing: Vec<&str> = CONTROLLERS.into_iter().filter(|wanted| !controllers.contains(wanted)).collect();
+    if missing.is_empty() {
+        let place = match delegation {
+            Delegation::Unit(_) => format!(", below {GUESTS_UNIT}"),
+            Delegation::Missing | Delegation::Unmanaged => String::new(),
+        };
+        return Check::ok(NAME, format!("guests are limited in {}{place}", controllers.join(", ")));
+    }
+    let detail = format!("none for {}: guests have only per-process limits", missing.join(", "));
+    match delegation {
+        Delegation::Missing => Check::note(
+            NAME,
+            format!("{detail}, because {GUESTS_UNIT} is not running"),
+            format!(
+                "install {GUESTS_UNIT} in /etc/systemd/system, then: systemctl enable --now homing-guests"
+            ),
+        ),
+        Delegation::Unit(_) => Check::note(
+            NAME,
+            detail,
+            format!("run as root; check Delegate= of {GUESTS_UNIT}, and cgroup_disable= in /proc/cmdline"),
+        ),
+        Delegation::Unmanaged => Check::note(
+            NAME,
+            detail,
+            "mount /sys/fs/cgroup writable, which most containers do not have; with cgroup v2, start the agent below a \
+             group that has these controllers and no processes",
+        ),
+    }
+}
+
+const NAME: &str = "cgroups";
+
+#[cfg(test)]
+mod tests {
+    use super::super::State;
+    use super::*;
+
+    #[test]
+    fn the_fix_depends_on_who_manages_the_groups() {
+        let unit = Delegation::Unit(String::new());
+        assert_eq!(judge(&Delegation::Unmanaged, &CONTROLLERS).state, State::Ok);
+        assert!(judge(&unit, &CONTROLLERS).detail.ends_with("below homing-guests.service"));
+        for (delegation, fix) in [
+            (unit, "Delegate="),
+            (Delegation::Missing, "systemctl enable --now homing-guests"),
+            (Delegation::Unmanaged, "mount /sys/fs/cgroup writable"),
+        ] {
+            let check = judge(&delegation, &["pids"]);
+            assert!(check.state == State::Note && check.detail.contains("memory, cpu"), "{check:?}");
+            assert!(check.fix.unwrap().contains(fix), "{delegation:?}");
+        }
+    }
+}
