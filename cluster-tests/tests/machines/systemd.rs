@@ -19,7 +19,8 @@ pub(crate) fn delegation(ground: Ground) {
     assert!(doctor(node).contains("homing-guests.service is not running"));
     let mut early = Guest::start(&lab, "1");
     early.go_away(&lab);
-    assert_eq!(shell(node, FAMILIES), "");
+    let undelegated = shell(node, FAMILIES);
+    assert!(undelegated.starts_with("/sys/fs/cgroup/system.slice/homing-guest-"), "{undelegated}");
     let scope = shell(node, "cat /proc/$(pgrep -of 'homing warde[n]')/cgroup");
     assert!(scope.starts_with("0::/system.slice/homing-outlives-") && scope.ends_with(".scope"), "{scope}");
 
@@ -30,7 +31,7 @@ pub(crate) fn delegation(ground: Ground) {
     assert!(doctor(node).contains("limited in memory, pids, cpu, below homing-guests.service"));
     let mut guest = Guest::start(&lab, "200 later");
     guest.go_away(&lab);
-    let family = shell(node, FAMILIES);
+    let family = shell(node, &format!("{FAMILIES} ! -path {undelegated}"));
     assert!(family.starts_with(&format!("{SUBTREE}/homing-guest-")) && !family.contains('\n'), "{family}");
     assert_eq!(shell(node, &format!("cat {SUBTREE}/cpu.weight")), "10");
 

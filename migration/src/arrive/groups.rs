@@ -1,7 +1,7 @@
 //! The control groups of families: what each may take of its guest.
 //!
 //! ```text
-//! the group that systemd delegates; without systemd, the nearest above the warden that may have limited subgroups
+//! the group that systemd delegates; without one, the nearest above the warden that may have limited subgroups
 //! └── homing-guest-NODE-WARDEN   one family: its memory, its threads, its weight for the processors
 //! ```
 //! The first process of a family enters them before it starts any other, and as the last one it leaves and removes them:

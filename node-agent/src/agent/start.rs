@@ -122,7 +122,7 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
         node.listen
     );
     if Delegation::current() == Delegation::Missing {
-        tracing::warn!("guests have only per-process limits until {GUESTS_UNIT} runs; see `homing doctor`");
+        tracing::warn!("systemd may undo the limits of guests until {GUESTS_UNIT} runs; see `homing doctor`");
     }
     if let Err(error) = service::tell_ready() {
         tracing::warn!(%error, "whoever has started this agent does not know that it serves");

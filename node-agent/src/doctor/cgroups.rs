@@ -10,27 +10,28 @@ pub(super) fn check() -> Check {
 
 fn judge(delegation: &Delegation, controllers: &[&str]) -> Check {
     let missing: Vec<&str> = CONTROLLERS.into_iter().filter(|wanted| !controllers.contains(wanted)).collect();
-    if missing.is_empty() {
-        let place = match delegation {
-            Delegation::Unit(_) => format!(", below {GUESTS_UNIT}"),
-            Delegation::Missing | Delegation::Unmanaged => String::new(),
-        };
-        return Check::ok(NAME, format!("guests are limited in {}{place}", controllers.join(", ")));
-    }
-    let detail = format!("none for {}: guests have only per-process limits", missing.join(", "));
+    let detail = if missing.is_empty() {
+        format!("guests are limited in {}", controllers.join(", "))
+    } else {
+        format!("none for {}: guests have only per-process limits", missing.join(", "))
+    };
     match delegation {
         Delegation::Missing => Check::note(
             NAME,
-            format!("{detail}, because {GUESTS_UNIT} is not running"),
+            format!("{detail}; {GUESTS_UNIT} is not running, so systemd may undo their groups"),
             format!(
                 "install {GUESTS_UNIT} in /etc/systemd/system, then: systemctl enable --now homing-guests"
             ),
         ),
+        Delegation::Unit(_) if missing.is_empty() => {
+            Check::ok(NAME, format!("{detail}, below {GUESTS_UNIT}"))
+        }
         Delegation::Unit(_) => Check::note(
             NAME,
             detail,
             format!("run as root; check Delegate= of {GUESTS_UNIT}, and cgroup_disable= in /proc/cmdline"),
         ),
+        Delegation::Unmanaged if missing.is_empty() => Check::ok(NAME, detail),
         Delegation::Unmanaged => Check::note(
             NAME,
             detail,
@@ -51,6 +52,7 @@ mod tests {
     fn the_fix_depends_on_who_manages_the_groups() {
         let unit = Delegation::Unit(String::new());
         assert_eq!(judge(&Delegation::Unmanaged, &CONTROLLERS).state, State::Ok);
+        assert_eq!(judge(&Delegation::Missing, &CONTROLLERS).state, State::Note);
         assert!(judge(&unit, &CONTROLLERS).detail.ends_with("below homing-guests.service"));
         for (delegation, fix) in [
             (unit, "Delegate="),

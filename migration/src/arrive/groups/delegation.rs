@@ -23,7 +23,8 @@ use super::{entrance, hand_down};
 pub enum Delegation {
     /// The unit for guests is active. Holds the text of `/proc/PID/cgroup` with which its process was started.
     Unit(String),
-    /// systemd manages the groups and has delegated none, so homing creates none.
+    /// systemd manages the groups and has delegated none. homing creates groups near its own all the same, because guests
+    /// without limits would be worse than groups that systemd may undo.
     Missing,
     /// There is no systemd, so homing creates groups near its own.
     Unmanaged,

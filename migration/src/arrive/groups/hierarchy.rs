@@ -35,8 +35,7 @@ pub(super) fn hierarchies_with(delegation: &Delegation) -> Vec<Hierarchy> {
 fn choose(mount: &str, own: &str, delegation: &Delegation) -> Option<Hierarchy> {
     match delegation {
         Delegation::Unit(groups) => delegated(mount, groups),
-        Delegation::Missing => None,
-        Delegation::Unmanaged => hierarchy(mount, own),
+        Delegation::Missing | Delegation::Unmanaged => hierarchy(mount, own),
     }
 }
 
@@ -138,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn with_systemd_only_the_delegated_subtree_is_used() {
+    fn only_the_delegated_subtree_is_used_if_there_is_one() {
         let root = tempfile::tempdir().unwrap();
         let unit = root.path().join(GUESTS_UNIT);
         for group in [root.path().join("system.slice"), unit.clone()] {
@@ -148,7 +147,7 @@ mod tests {
         let mount = format!("36 20 0:32 / {} rw - cgroup2 cgroup2 rw,nsdelegate", root.path().display());
         let found = |delegation| choose(&mount, "0::/system.slice/homing.service\n", &delegation);
         assert_eq!(found(Delegation::Unmanaged).unwrap().roof, root.path().join("system.slice"));
-        assert_eq!(found(Delegation::Missing), None);
+        assert_eq!(found(Delegation::Missing), found(Delegation::Unmanaged));
         let expected = Hierarchy { own: unit.join("idle"), roof: unit, controllers: vec!["memory", "pids"] };
         assert_eq!(found(Delegation::Unit("0::/homing-guests.service\n".into())), Some(expected));
     }
