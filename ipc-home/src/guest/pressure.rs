@@ -2,6 +2,8 @@
 //!
 //! At home the kernel reclaims such pages. Here they are anonymous memory, so it would kill the body instead.
 
+use std::time::{Duration, Instant};
+
 use migration::procfs;
 use migration::travel::clean;
 use migration::travel::pages::PAGE;
@@ -32,8 +34,8 @@ enum Dropping {
     No,
     /// Dropping begins as soon as the family can be stopped.
     Due(u32),
-    /// The threads were interrupted.
-    Stopping(u32),
+    /// The threads have until this deadline to stop.
+    Stopping(u32, Instant),
 }
 
 impl Pressure {
@@ -72,7 +74,7 @@ impl Guest {
     /// Whether the family is being stopped so that its clean pages can be dropped. It goes on by itself.
     #[must_use]
     pub fn is_dropping_pages(&self) -> bool {
-        matches!(self.pressure.dropping, Dropping::Stopping(_))
+        matches!(self.pressure.dropping, Dropping::Stopping(..))
     }
 
     /// Takes the next step towards dropping clean pages, if one is due. Must be called after each event.
@@ -82,17 +84,24 @@ impl Guest {
         if let Dropping::Due(pid) = self.pressure.dropping
             && !(self.freezing || self.has_asked_home || self.is_busy())
         {
-            self.pressure.dropping = Dropping::Stopping(pid);
+            self.pressure.dropping = Dropping::Stopping(pid, Instant::now() + STOP_TIMEOUT);
             if let Err(error) = self.freeze(false) {
                 tracing::warn!(%error, "cannot stop the family to drop clean pages");
                 return self.thaw();
             }
         }
-        let Pressure { limit: Some(limit), dropping: Dropping::Stopping(pid), fetched, .. } = self.pressure
+        let Pressure { limit: Some(limit), dropping: Dropping::Stopping(pid, deadline), fetched, .. } =
+            self.pressure
         else {
             return;
         };
         if !self.is_frozen() {
+            if Instant::now() >= deadline {
+                tracing::warn!("cannot drop clean pages: a thread did not stop within {STOP_TIMEOUT:?}");
+                self.thaw();
+                self.pressure.next_check = fetched + limit / 8;
+                self.come_home_for_memory(pid);
+            }
             return;
         }
         let pids: Vec<u32> = self.processes.keys().copied().collect();
@@ -160,3 +169,6 @@ fn resident_bytes(outer: u32) -> u64 {
 
 /// `rss` in proc(5)'s list for `stat`.
 const RESIDENT_PAGES_FIELD: usize = 24;
+
+/// A main thread that has exited before the others never stops.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -91,7 +91,8 @@ impl GuestWarden {
         let tell = move |_| drop(events.send(Event::Contact));
         self.link = Some(Link::watch(Rc::clone(&self.endpoint), self.connection.clone(), lease, tell));
         let mut guest = Guest::new(foothold, Rc::clone(&self.waiter), self.terms, self.key.hash());
-        guest.limit_memory(self.settings.family_memory);
+        let shared_limit = migration::arrive::groups::memory_left_bytes().unwrap_or(u64::MAX);
+        guest.limit_memory(self.settings.family_memory.min(shared_limit));
         self.stage = Stage::Building(Family {
             init,
             bulk,

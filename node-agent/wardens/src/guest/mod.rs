@@ -191,9 +191,11 @@ impl GuestWarden {
         .map_err(|error| error.to_string())?;
         loop {
             // What home wants may have to wait for something that does not end with an event.
+            let is_dropping_pages = self.guest().is_some_and(|guest| guest.is_dropping_pages());
             let pause = match self.wanted {
                 Some(_) => Some(PURSUIT_PAUSE),
                 None if self.decisions.is_hold_due() => Some(PURSUIT_PAUSE),
+                None if is_dropping_pages => Some(PURSUIT_PAUSE),
                 None => self.tell_refused(),
             };
             let event = match pause {
