@@ -190,6 +190,7 @@ impl Guest {
         let Ok(task) = mapped else { return Standing::Lost };
         if let Some(process) = self.threads.get(&tid).and_then(|thread| self.processes.get_mut(&thread.pid)) {
             process.sharing.push(vma.start..vma.end);
+            process.read_only.forget(vma.start..vma.end);
         }
         if at_exit {
             running(task.resume(Resume::Cont, 0))

@@ -45,6 +45,13 @@ impl ReadOnly {
     pub fn filter(&self) -> Vec<Instruction> {
         filter_for(&self.traced.iter().cloned().collect::<Vec<_>>())
     }
+
+    /// Records that another mapping has replaced whatever was in `range`.
+    pub(super) fn forget(&mut self, range: Range<u64>) {
+        if !range.is_empty() {
+            self.mapped.remove(range);
+        }
+    }
 }
 
 impl Guest {
@@ -63,7 +70,7 @@ impl Guest {
         };
         let known = &mut process.read_only;
         if !is_read_only {
-            known.mapped.remove(range);
+            known.forget(range);
             return true;
         }
         known.mapped.insert(range.clone());
