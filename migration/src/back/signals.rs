@@ -19,6 +19,10 @@ use crate::travel::image::{ProcessImage, SignalAction, ThreadImage};
 /// # Errors
 /// When the process dies.
 pub fn ignore_trap(task: Stopped, waiter: &Waiter) -> Result<Stopped, BuildError> {
+    if crate::leave::obstacles::is_32_bit(task.tid()) {
+        // The injected code is 64-bit.
+        return Ok(task);
+    }
     // No code of the program has run, so nothing below its stack pointer is in use.
     let (pid, at) = (task.tid(), task.registers()?.rsp - 64);
     let action = SignalAction { handler: libc::SIG_IGN as u64, ..SignalAction::default() };

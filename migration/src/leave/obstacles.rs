@@ -154,7 +154,7 @@ pub fn is_passing(hold: &str) -> bool {
 const IN_VFORK: &str = "waits until a child of vfork(2) has started its program; try again then";
 
 /// From the class in the header of its executable.
-fn is_32_bit(pid: u32) -> bool {
+pub(crate) fn is_32_bit(pid: u32) -> bool {
     let mut class = [0];
     let read =
         File::open(format!("/proc/{pid}/exe")).and_then(|file| file.read_exact_at(&mut class, CLASS_AT));
