@@ -110,7 +110,7 @@ mod tests {
         for query in [content, all] {
             let (entries, anew) = (
                 scan(&own, start, start + 250 * PAGE, query).unwrap(),
-                scan_anew(&own, start, start + 250 * PAGE, query).unwrap(),
+                scan_anew::<1>(&own, start, start + 250 * PAGE, query).unwrap(),
             );
             assert_eq!(entries, anew);
             assert!(!entries.is_empty());
