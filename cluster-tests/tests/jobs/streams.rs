@@ -14,9 +14,15 @@ pub(crate) fn by_name(ground: Ground) {
             ("", "result\n1\n", "note\n"),
             ("--stdout /dev/stdout --stderr /dev/stderr", "result\n1\n", "note\n"),
             ("--stderr /dev/stdout", "result\nnote\n1\n", ""),
+            ("--stdout /dev/fd/1 --stderr /proc/self/fd/2", "result\n1\n", "note\n"),
+            ("--stdout /dev/stderr", "", "result\nnote\n1\n"),
+            ("--stdout /dev/stderr --stderr /dev/stdout", "", "result\nnote\n1\n"),
+            ("--array 0 --stdout /dev/null", "", "note\n"),
+            ("--array 0 --stderr /dev/fd/1", "result\nnote\n1\n", ""),
         ] {
             let job = desk.submit(&format!("--cpus 0 {flags} -- sh -e names"));
-            let (status, logs) = (desk.wait(&job), desk.homing(&format!("logs -q {job}")));
+            let task = if flags.contains("--array") { "_0" } else { "" };
+            let (status, logs) = (desk.wait(&job), desk.homing(&format!("logs -q {job}{task}")));
             let texts = [&logs.output, &logs.errors].map(|bytes| String::from_utf8_lossy(bytes));
             assert_eq!((status, &*texts[0], &*texts[1]), (0, output, errors), "{flags}");
         }
@@ -28,6 +34,9 @@ pub(crate) fn not_overwritten(ground: Ground) {
         retries(desk);
         one_file_by_two_names(desk);
         assert!(desk.refused(2, "submit --array 0-3 --stdout 100%%a -- true").contains("%a"));
+        let overlapping = "submit --array 1,11 --stdout f.%a --stderr ./f.1%a -- true";
+        assert!(desk.refused(2, overlapping).contains("same file"));
+        assert!(desk.refused(2, "submit --stdout /dev/fd/7 -- true").contains("descriptor"));
         desk.write("data", "precious\n");
         let job = desk.submit("--cpus 0 --stdin data --stdout ./data -- sort");
         assert_eq!((desk.wait(&job), desk.file("data").as_str()), (125, "precious\n"));
@@ -63,10 +72,12 @@ fn retries(desk: &Desk) {
 
 fn one_file_by_two_names(desk: &Desk) {
     assert_eq!(desk.run_as(desk.user, "ln -s both.log link.log").code, 0);
-    for name in ["./both.log", "link.log", "/dev/stdout"] {
-        let job = desk.submit(&format!(
-            "--cpus 0 --stdout both.log --stderr {name} -- sh -c 'echo the result; echo note >&2'"
-        ));
-        assert_eq!((desk.wait(&job), desk.file("both.log").as_str()), (0, "the result\nnote\n"), "{name}");
+    assert_eq!(desk.run_as(desk.user, "ln -s /dev/stderr errors").code, 0);
+    let as_stderr = ["./both.log", "link.log", "/dev/stdout"].map(|name| format!("both.log --stderr {name}"));
+    let as_stdout = ["/dev/stderr", "errors"].map(|name| format!("{name} --stderr both.log"));
+    for names in as_stderr.into_iter().chain(as_stdout) {
+        let job =
+            desk.submit(&format!("--cpus 0 --stdout {names} -- sh -c 'echo the result; echo note >&2'"));
+        assert_eq!((desk.wait(&job), desk.file("both.log").as_str()), (0, "the result\nnote\n"), "{names}");
     }
 }

@@ -43,6 +43,7 @@ impl Launch {
             }
         };
         let mut setting = spec.setting.clone();
+        [setting.stdout, setting.stderr] = spec.outputs();
         let env = &mut setting.env;
         env.push((JOB_VARIABLE.into(), job.id.to_string().into()));
         env.push((ATTEMPT_VARIABLE.into(), attempt.to_string().into()));
@@ -86,7 +87,8 @@ pub fn differs_by_task(path: &[u8]) -> bool {
 }
 
 /// Puts the job's number for `%j` and the index for `%a`, as Slurm does.
-fn fill(path: &[u8], task: TaskId) -> Bytes {
+#[must_use]
+pub fn fill(path: &[u8], task: TaskId) -> Bytes {
     let mut filled = Vec::with_capacity(path.len());
     let mut rest = path;
     while let Some((&byte, after)) = rest.split_first() {

@@ -26,6 +26,7 @@ use transport::NodeId;
 
 mod array;
 mod command;
+mod device;
 mod job;
 mod lifetime;
 mod progress;
@@ -37,6 +38,7 @@ mod tests;
 
 pub use array::{ARRAY_TASKS_MAX, Array};
 pub use command::{Command, Refused, Reply, Submission};
+pub use device::SHARED_DEVICES;
 pub use job::{CANCELLED_CODE, End, Job, Owner, State, TIME_LIMIT_CODE, Task, TaskId};
 pub use share::{Room, leaves_enough};
 pub use spec::check_name;

@@ -3,13 +3,13 @@
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use machine::exit::{ExitCode, Failure};
+use rustix::fs::{Stat, fstat, stat};
 use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 
 use crate::launch::Launch;
@@ -25,10 +25,12 @@ pub(super) fn redirect(launch: &Launch, out: &OwnedFd, err: &OwnedFd) -> Result<
     let stdin = as_path(setting.stdin.as_deref().unwrap_or(b"/dev/null"));
     let input = File::open(stdin).map_err(|error| cannot("read", stdin, &error))?;
     dup2_stdin(&input).map_err(failed)?;
-    let stdout =
-        setting.stdout.as_deref().map(|path| open_output(as_path(path), launch, &input)).transpose()?;
+    let (stdout, stderr) = (setting.stdout.as_deref().map(as_path), setting.stderr.as_deref().map(as_path));
+    // Nobody reads the pipe of a stream that has a file, so a name for standard error must lead to that file.
+    let stdout = stdout.map(|path| stderr.filter(|_| leads_to(path, err)).unwrap_or(path));
+    let stdout = stdout.map(|path| open_output(path, launch, &input)).transpose()?;
     stdout.iter().try_for_each(dup2_stdout).map_err(failed)?;
-    let Some(path) = setting.stderr.as_deref().map(as_path) else { return Ok(()) };
+    let Some(path) = stderr else { return Ok(()) };
     // Two opens of one file would have an offset each, and overwrite each other.
     let stderr = match stdout.filter(|stdout| leads_to(path, stdout)) {
         Some(stdout) => stdout,
@@ -57,9 +59,9 @@ fn open_output(path: &Path, launch: &Launch, input: &File) -> Result<File, Failu
     open().map_err(|error| cannot("write", path, &error))
 }
 
-fn leads_to(path: &Path, file: &File) -> bool {
-    let identity = |metadata: io::Result<fs::Metadata>| metadata.ok().map(|found| (found.dev(), found.ino()));
-    identity(fs::metadata(path)).is_some_and(|named| Some(named) == identity(file.metadata()))
+fn leads_to(path: &Path, file: impl AsFd) -> bool {
+    let identity = |status: rustix::io::Result<Stat>| status.ok().map(|found| (found.st_dev, found.st_ino));
+    identity(stat(path)).is_some_and(|named| Some(named) == identity(fstat(file)))
 }
 
 fn cannot(verb: &str, path: &Path, why: &impl std::fmt::Display) -> Failure {

@@ -37,6 +37,7 @@ impl Jobs {
                 spec.after.push(After { job: job.id, any_end });
             }
         }
+        spec.store_devices();
         spec.check().map_err(|why| cannot_submit(ExitCode::Usage, why))?;
         // The check of the queue takes `%%a` for an index. It is replicated, so all releases must keep it the same.
         let files = [&spec.setting.stdout, &spec.setting.stderr];

@@ -68,9 +68,10 @@ impl Jobs {
             Attempt::of(job, id.index, attempt);
         let missing = Failure::new(ExitCode::NotFound, format!("{what}, attempt {attempt}"), NOT_KEPT)
             .next("to keep all output of a job, submit it with --stdout FILE and --stderr FILE");
+        let [stdout, stderr] = job.spec.outputs();
         let path = match wanted.stream {
-            Stream::Out => &job.spec.setting.stdout,
-            Stream::Err => &job.spec.setting.stderr,
+            Stream::Out => stdout,
+            Stream::Err => stderr,
         };
         let empty = Output {
             piece: Piece::default(),

@@ -78,7 +78,8 @@ pub(super) fn parse(text: &str) -> Result<JobFile, Mistake> {
         mistake(text, at, error.message())
     })?;
     for output in [&file.stdout, &file.stderr].into_iter().flatten() {
-        if file.array.is_some() && !output.get_ref().0.contains("%a") {
+        let path = &output.get_ref().0;
+        if file.array.is_some() && !path.contains("%a") && !super::outputs::is_device(path.as_ref()) {
             let why = "the tasks of an array would write over each other's output: put %a into the name";
             return Err(mistake(text, output.span().start, why));
         }

@@ -20,6 +20,7 @@ mod batch;
 mod file;
 mod logs;
 mod named;
+mod outputs;
 mod submit;
 mod table_of_jobs;
 

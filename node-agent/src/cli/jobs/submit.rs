@@ -12,7 +12,7 @@ use rustix::fs::Mode;
 
 use super::args::SubmitArgs;
 use super::file::{self, CommandLine, JobFile};
-use super::{Patient, batch};
+use super::{Patient, batch, outputs};
 use crate::api::jobs::{JobRequest, JobResponse, NewJob};
 use crate::cli::args::Common;
 use crate::cli::{print, talk, values};
@@ -58,6 +58,11 @@ fn describe(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
         Some(name) => Home::Node(name.into()),
     };
     let dir = args.workdir.map_or_else(|| here.clone(), |dir| here.join(dir));
+    let files = outputs::resolve(&dir, [args.stdout, args.stderr])?;
+    if let Some(array) = args.array {
+        outputs::check_distinct(&dir, array, &files)?;
+    }
+    let [stdout, stderr] = files;
     let plain = Spec::new(Vec::new(), dir.into_os_string().into_vec(), home);
     let name = args.name.map(|typed| {
         let name = values::job_name(&typed);
@@ -81,9 +86,8 @@ fn describe(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
         restart: args.restart.unwrap_or(plain.restart),
         setting: Setting {
             stdin: path(args.stdin),
-            // These two name the output that homing keeps, which `logs` reads only if the job has no file for it.
-            stdout: path(args.stdout.filter(|path| path != Path::new("/dev/stdout"))),
-            stderr: path(args.stderr.filter(|path| path != Path::new("/dev/stderr"))),
+            stdout: path(stdout),
+            stderr: path(stderr),
             env: environment(args.env_all, of_file, &args.env)?,
             umask: own_umask(),
             ..plain.setting

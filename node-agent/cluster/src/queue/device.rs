@@ -1,0 +1,59 @@
+//! Output paths that all tasks of an array can share, because they are not files.
+//!
+//! [`Spec::check`] requires `%a` in the output paths of an array. It runs in the replicated state machine, so every
+//! release must reach the same result. A device is therefore stored as a resource limit that the kernel does not have.
+//! A home that does not know the number skips it, and keeps the output as if no path were given.
+
+use super::{Bytes, ResourceLimit, Setting, Spec};
+
+/// The devices that tasks can share. The index is stored, so entries are only appended.
+pub const SHARED_DEVICES: [&str; 3] = ["/dev/null", "/dev/stdout", "/dev/stderr"];
+
+/// The resource numbers for standard output and standard error.
+const RESOURCES: [u32; 2] = [(1 << 16) + 1, (1 << 16) + 2];
+
+impl Spec {
+    /// Moves the [`SHARED_DEVICES`] of an array out of its output paths, so that [`Spec::check`] accepts them.
+    pub fn store_devices(&mut self) {
+        if self.array.is_none() {
+            return;
+        }
+        let Setting { stdout, stderr, limits, .. } = &mut self.setting;
+        for (path, resource) in [stdout, stderr].into_iter().zip(RESOURCES) {
+            let found =
+                (0..).zip(SHARED_DEVICES).find(|(_, device)| path.as_deref() == Some(device.as_bytes()));
+            if let Some((index, _)) = found {
+                *path = None;
+                limits.push(ResourceLimit { resource, soft: Some(index), hard: Some(index) });
+            }
+        }
+    }
+
+    /// Returns the paths for standard output and standard error, including stored devices.
+    #[must_use]
+    pub fn outputs(&self) -> [Option<Bytes>; 2] {
+        let Setting { stdout, stderr, limits, .. } = &self.setting;
+        let device = |resource: u32| {
+            let index = limits.iter().find(|limit| limit.resource == resource)?.hard?;
+            Some(SHARED_DEVICES.get(usize::try_from(index).ok()?)?.as_bytes().to_vec())
+        };
+        [stdout.clone().or_else(|| device(RESOURCES[0])), stderr.clone().or_else(|| device(RESOURCES[1]))]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Array, Home};
+    use super::*;
+
+    #[test]
+    fn stored_devices_pass_the_replicated_check() {
+        let mut spec = Spec::new(vec![b"true".to_vec()], b"/".to_vec(), Home::Any);
+        spec.array = Array::of(3, None);
+        let outputs = [Some(b"/dev/null".to_vec()), Some(b"/dev/stdout".to_vec())];
+        [spec.setting.stdout, spec.setting.stderr] = outputs.clone();
+        assert!(spec.check().is_err(), "older releases refuse this form");
+        spec.store_devices();
+        assert_eq!((spec.check(), spec.outputs()), (Ok(()), outputs));
+    }
+}

@@ -1,0 +1,82 @@
+//! Resolves and checks the `--stdout` and `--stderr` of a job before it is submitted.
+
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use cluster::queue::{Array, SHARED_DEVICES, TaskId};
+use jobs::launch;
+use machine::exit::{ExitCode, Failure};
+
+/// The paths for standard output and standard error; `None` for a stream that homing keeps.
+type Outputs = [Option<PathBuf>; 2];
+
+/// Replaces the names of the job's own streams by what those streams go to. `dir` is the job's working directory.
+pub(super) fn resolve(dir: &Path, outputs: Outputs) -> Result<Outputs, Failure> {
+    let [stdout, stderr] = outputs.map(|path| path.map(|path| canonical(dir, path)).transpose());
+    // `logs` reads the output that homing keeps only if the job has no path for it.
+    let stdout = stdout?.filter(|path| path != Path::new(STDOUT));
+    let stderr = stderr?.filter(|path| path != Path::new(STDERR));
+    let is = |path: &Option<PathBuf>, name: &str| path.as_deref() == Some(Path::new(name));
+    Ok(match (is(&stdout, STDERR), is(&stderr, STDOUT)) {
+        // As with `>/dev/stderr 2>/dev/stdout`, both go to standard error.
+        (true, true) => [stdout, None],
+        (true, false) if stderr.is_some() => [stderr.clone(), stderr],
+        (false, true) if stdout.is_some() => [stdout.clone(), stdout],
+        _ => [stdout, stderr],
+    })
+}
+
+/// Returns whether the tasks of an array can share a path.
+pub(super) fn is_device(path: &Path) -> bool {
+    let path = canonical(Path::new(""), path.to_owned());
+    path.is_ok_and(|path| SHARED_DEVICES.iter().any(|device| path == Path::new(device)))
+}
+
+/// Refuses an array in which the standard output of one task is the standard error of another.
+pub(super) fn check_distinct(dir: &Path, array: Array, outputs: &Outputs) -> Result<(), Failure> {
+    let [Some(stdout), Some(stderr)] = outputs else { return Ok(()) };
+    let differs = |path: &Path| launch::differs_by_task(path.as_os_str().as_bytes());
+    if stdout == stderr || !differs(stdout) || !differs(stderr) {
+        return Ok(());
+    }
+    // The job has no number yet. No index equals this one.
+    let file = |pattern: &Path, index| {
+        let name = launch::fill(pattern.as_os_str().as_bytes(), TaskId { job: u64::MAX, index });
+        dir.join(OsString::from_vec(name))
+    };
+    let indices = || std::iter::successors(Some(array.first()), |index| array.next(*index));
+    let writers: HashMap<PathBuf, u32> = indices().map(|index| (file(stdout, index), index)).collect();
+    for index in indices() {
+        if let Some(other) = writers.get(&file(stderr, index)).filter(|other| **other != index) {
+            let why =
+                format!("the --stdout of task {other} and the --stderr of task {index} are the same file");
+            return Err(Failure::new(ExitCode::Usage, "cannot submit", why)
+                .next("use names that differ in more than digits, such as out.%a and err.%a"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the usual name of a device or a standard stream, and any other path unchanged.
+fn canonical(dir: &Path, path: PathBuf) -> Result<PathBuf, Failure> {
+    let whole = dir.join(&path);
+    if let Some(device) = SHARED_DEVICES.iter().find(|device| whole == Path::new(device)) {
+        return Ok(device.into());
+    }
+    let descriptor = DESCRIPTOR_DIRECTORIES.iter().find_map(|directory| whole.strip_prefix(directory).ok());
+    match descriptor.map(Path::to_str) {
+        None => Ok(path),
+        Some(Some("1")) => Ok(STDOUT.into()),
+        Some(Some("2")) => Ok(STDERR.into()),
+        Some(_) => {
+            let why = format!("{} is a descriptor to which the job cannot write", path.display());
+            Err(Failure::new(ExitCode::Usage, "cannot submit", why).next("name a file or a FIFO"))
+        }
+    }
+}
+
+const STDOUT: &str = "/dev/stdout";
+const STDERR: &str = "/dev/stderr";
+const DESCRIPTOR_DIRECTORIES: [&str; 3] = ["/dev/fd", "/proc/self/fd", "/proc/thread-self/fd"];
