@@ -92,6 +92,7 @@ fn plain(uplink: &Uplink) -> NodeSpec {
         walls: Walls::Namespaces { clock_ahead_s: 0 },
         address: uplink.address(2),
         root: None,
+        binds: Vec::new(),
         files: Vec::new(),
         name_port: None,
         command: None,

@@ -57,6 +57,7 @@ impl LabNode {
             walls: Walls::Container,
             address,
             root: None,
+            binds: Vec::new(),
             files: marks(&name)?,
             name_port: Some(NAME_PORT),
             command: None,

@@ -9,6 +9,7 @@ use support::{Ground, assert_counting, assert_plain, eventually};
 use tempfile::TempDir;
 
 mod demo;
+mod job_ports;
 mod ports;
 mod support;
 mod top;
@@ -22,6 +23,7 @@ fn main() -> ExitCode {
         .on_namespaces("agents_may_die", agents_may_die)
         .on_namespaces("an_agent_that_serves_already_is_left_alone", serving_agent_is_left_alone)
         .on_namespaces("ordinary_users_have_ports", ports::for_every_user)
+        .on_namespaces("a_job_at_another_node_has_ports", job_ports::at_the_usual_path)
         .on_namespaces("without_root_it_says_so", without_root)
         .on_namespaces("the_demo_ends_at_its_time_limit", demo::ends_at_its_time_limit)
         .on_namespaces("q_ends_the_demo_with_its_output", top::q_ends_the_demo_with_its_output)

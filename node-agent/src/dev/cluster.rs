@@ -73,6 +73,7 @@ impl Cluster {
                 walls: Walls::Namespaces { clock_ahead_s: 0 },
                 address: uplink.address(number),
                 root: None,
+                binds: own_run_dir(places, &name)?,
                 files: Vec::new(),
                 name_port: None,
                 command: Some(command),
@@ -273,6 +274,16 @@ fn make_node_dir(places: &Places, name: &str) -> Result<(), ClusterError> {
     let log = places.agent_log(name);
     let made = File::options().create(true).append(true).mode(0o600).open(&log);
     made.map(drop).map_err(|source| ClusterError::Directory { path: log, source })
+}
+
+/// Returns the binds that put a node's run directory at the usual path, so that programs there find that node's agent and
+/// ports. The directories of all nodes stay visible below it.
+fn own_run_dir(places: &Places, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, ClusterError> {
+    let run = places.node(name).run;
+    let nodes = Places::new(&run, places.socket()).root();
+    make_dir(&run)?;
+    make_dir(&nodes)?;
+    Ok(vec![(places.root(), nodes), (run, places.run().to_owned())])
 }
 
 /// Makes a directory that every user can enter, whatever the umask. One that exists keeps its mode.

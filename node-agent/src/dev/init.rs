@@ -84,6 +84,7 @@ fn build(spec: &NodeSpec) -> Result<(), InitError> {
             Some(root) => root::enter(root)?,
             None => namespaces::mount("proc", Path::new("/proc"), "")?,
         }
+        spec.binds.iter().try_for_each(|(from, at)| namespaces::bind(from, at))?;
         namespaces::sethostname(&spec.name)?;
     }
     for file in &spec.files {

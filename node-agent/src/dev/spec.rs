@@ -20,6 +20,9 @@ pub struct NodeSpec {
     pub address: Address,
     /// A root of its own; without one the node sees this machine's files, through mounts of its own.
     pub root: Option<RootSpec>,
+    /// Directories to bind, in this order, each from the first path to the second. Only for [`Walls::Namespaces`].
+    #[serde(default)]
+    pub binds: Vec<(PathBuf, PathBuf)>,
     /// Files to write once the root is there.
     pub files: Vec<FileSpec>,
     /// A TCP port of its 127.0.0.1 where it tells its name to whoever connects.

@@ -132,6 +132,7 @@ impl Emulated {
         let around = NodeSpec {
             walls: Walls::Namespaces { clock_ahead_s: 0 },
             root: None,
+            binds: Vec::new(),
             files: Vec::new(),
             name_port: None,
             command: Some(around),

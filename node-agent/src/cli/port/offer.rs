@@ -80,6 +80,10 @@ pub(super) fn open(common: &Common, port: &str, address: SocketAddr) -> Result<(
 }
 
 pub(super) fn remove(common: &Common, name: &Name) -> Result<(), Failure> {
+    let own = own_directory(common)?;
+    if root(common).join(&own).join(name.path()).symlink_metadata().is_err() {
+        refuse_full_name(common, &own, name)?;
+    }
     let Place { name, path, .. } = Place::new(common, name)?;
     let removed = match of_postgres(&path) {
         Some(link) => fs::remove_file(link).and_then(|()| fs::remove_dir(path)),
@@ -89,6 +93,27 @@ pub(super) fn remove(common: &Common, name: &Name) -> Result<(), Failure> {
         None => fs::remove_file(path),
     };
     removed.map_err(|error| failure(format!("cannot remove {name}"), &error))
+}
+
+/// Fails if `name` is a port as `port ls` lists it, with its home. `own` is the caller's directory below the root.
+fn refuse_full_name(common: &Common, own: &Path, name: &Name) -> Result<(), Failure> {
+    let path = root(common).join(name.path());
+    let port = of_postgres(&path).unwrap_or(path).metadata().ok();
+    let Some(port) = port.filter(|file| file.file_type().is_socket() || file.file_type().is_fifo()) else {
+        return Ok(());
+    };
+    let what = format!("cannot remove {name}");
+    let next = match name.path().strip_prefix(own) {
+        Ok(short) => format!("homing port rm {}", short.display()),
+        Err(_) => "at its home, as its owner: homing port rm NAME".into(),
+    };
+    let failure = if port.uid() == geteuid().as_raw() {
+        Failure::new(ExitCode::NotFound, what, "`port rm` takes a name within your directory at this node")
+    } else {
+        let code = if geteuid().is_root() { ExitCode::NotFound } else { ExitCode::NotAllowed };
+        Failure::new(code, what, format!("it belongs to {}", machine::proc::user_name(port.uid())))
+    };
+    Err(failure.next(next))
 }
 
 /// Where a port of this user is.
