@@ -16,7 +16,7 @@ impl From<String> for Text {
         cut(&mut text, TEXT_BYTES_MAX);
         // Of several lines in a log, all but the first would pass for somebody else's.
         if text.contains(char::is_control) {
-            text = text.replace(char::is_control, " ");
+            text = text.replace(char::is_control, "?");
         }
         Text(text)
     }
@@ -106,6 +106,11 @@ mod tests {
                 assert!(long.len() > TEXT_BYTES_MAX || texts[0].len() == long.len());
             }
         }
+    }
+
+    #[test]
+    fn control_characters_become_question_marks() {
+        assert_eq!(&*Text::from("a\n\x1b\u{9b} b"), "a??? b");
     }
 
     #[test]

@@ -7,7 +7,6 @@ use std::process;
 use std::time::Duration;
 
 use clap::Parser;
-use clap::error::ErrorKind;
 use machine::config::{NodeFile, read_json};
 use machine::exit::{ExitCode, Failure};
 use machine::{address, group, hurry};
@@ -41,6 +40,7 @@ mod table;
 mod testload;
 mod token;
 mod top;
+mod usage;
 mod values;
 pub mod warden_args;
 
@@ -49,7 +49,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> process::ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
     let cli = match Cli::try_parse_from(&args) {
         Ok(cli) => cli,
-        Err(error) => return misunderstood(&error, &args).into(),
+        Err(error) => return usage::report(&error, &args).into(),
     };
     // These tell their starter what goes wrong; standard error is the starter's own.
     match &cli.verb {
@@ -263,18 +263,6 @@ async fn connect(common: &Common) -> Result<Client, Failure> {
 fn node_file(common: &Common) -> Result<Option<NodeFile>, Failure> {
     read_json(&common.dirs().node_file())
         .map_err(|error| Failure::from_error(ExitCode::Failed, "cannot tell which node this is", &error))
-}
-
-fn misunderstood(error: &clap::Error, args: &[OsString]) -> ExitCode {
-    // With standard error gone there is nobody to tell.
-    let _ = error.print();
-    let runs = args.iter().skip(1).find(|arg| !arg.to_string_lossy().starts_with('-'));
-    match error.kind() {
-        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => ExitCode::Done,
-        // Code 2 of `run` belongs to the program.
-        _ if runs.is_some_and(|verb| verb == "run") => ExitCode::NotStarted,
-        _ => ExitCode::Usage,
-    }
 }
 
 /// Between two tables of a verb that is watched.

@@ -30,6 +30,15 @@ fn a_misunderstood_line_is_code_2_but_for_run() {
     refused(&node.homing(&["levitate"]), 2, "unrecognized subcommand");
     refused(&node.homing(&["move", "x", "y"]), 2, "no PID");
     refused(&node.homing(&["run"]), 125, "required");
+    refused(&node.homing(&["--socket", "/x", "run"]), 125, "required");
+    refused(&node.homing(&["--socket", "run", "levitate"]), 2, "unrecognized subcommand");
+    let value = "a\u{202e}\u{9b}\x1b[2J\nb";
+    for verb in [&["submit", "--array"][..], &["port", "serve"], &["port", "rm"], &[]] {
+        let output = node.homing(&[verb, &[value]].concat());
+        refused(&output, 2, "'a???[2J?b'");
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(!text.contains(['\u{202e}', '\u{9b}', '\x1b']) && !text.contains("\nb"), "{text:?}");
+    }
     assert_eq!(node.homing(&["--help"]).status.code(), Some(0));
 }
 

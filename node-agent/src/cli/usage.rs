@@ -1,0 +1,63 @@
+//! Reports a command line that cannot be parsed.
+
+use std::ffi::OsString;
+use std::io::Write;
+
+use clap::CommandFactory;
+use clap::builder::Styles;
+use clap::error::ContextValue;
+use machine::exit::ExitCode;
+use tui::escape;
+
+use super::args::Cli;
+
+/// Prints the error, or the help or version that it stands for, and returns the exit code.
+pub(super) fn report(error: &clap::Error, args: &[OsString]) -> ExitCode {
+    let is_safe = args.iter().map(|arg| arg.to_string_lossy()).all(|arg| escape::line(&arg) == arg);
+    // With standard error gone there is nobody to tell.
+    let _ = if is_safe || !error.use_stderr() {
+        error.print()
+    } else {
+        std::io::stderr().write_all(escaped(args).as_bytes())
+    };
+    match verb(args) {
+        _ if !error.use_stderr() => ExitCode::Done,
+        // Code 2 of `run` belongs to the program.
+        Some(verb) if verb == "run" => ExitCode::NotStarted,
+        _ => ExitCode::Usage,
+    }
+}
+
+/// Returns the escaped error for these arguments. They are parsed without styles, so that every escape sequence in the
+/// text comes from an argument.
+fn escaped(args: &[OsString]) -> String {
+    let Err(error) = Cli::command().styles(Styles::plain()).try_get_matches_from(args) else {
+        return String::new();
+    };
+    let mut text = error.render().ansi().to_string();
+    // The message has several lines, but a newline in a quoted value must not start another.
+    for (_, value) in error.context() {
+        let ContextValue::String(value) = value else { continue };
+        for quote in ['\'', '`'] {
+            text = text.replace(&format!("{value}{quote}"), &format!("{}{quote}", escape::line(value)));
+        }
+    }
+    escape::lines(&text)
+}
+
+/// Returns the first argument that is neither a flag nor the value of a global flag.
+fn verb(args: &[OsString]) -> Option<&OsString> {
+    let command = Cli::command();
+    let with_value = command.get_arguments().filter(|flag| flag.get_action().takes_values());
+    let with_value: Vec<String> =
+        with_value.filter_map(|flag| Some(format!("--{}", flag.get_long()?))).collect();
+    let mut args = args.iter().skip(1);
+    loop {
+        let arg = args.next()?;
+        if with_value.iter().any(|flag| arg == flag.as_str()) {
+            args.next();
+        } else if !arg.as_encoded_bytes().starts_with(b"-") {
+            return Some(arg);
+        }
+    }
+}
