@@ -72,6 +72,7 @@ fn do_as_natively(ground: Ground, job: &Job) {
     println!("{}: {wanted} orders, {} refused, homecomings {homecomings:?}", job.name, refused.len());
     refused.iter().for_each(|reason| println!("  {}", reason.trim().replace('\n', " ")));
     for reason in refused.iter().chain(&homecomings) {
+        assert!(reason.matches("cannot move").count() <= 1, "{reason}");
         // An order may meet it on its way home.
         let is_returning = !homecomings.is_empty() && reason.contains("busy: moving");
         assert!(

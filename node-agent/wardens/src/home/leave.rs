@@ -220,7 +220,7 @@ impl HomeWarden {
 
 fn movable_layout(pid: u32, side: &Side) -> Result<Layout, String> {
     let (layout, ties) = layout::read(pid, side).map_err(describe)?;
-    ties.first().map_or(Ok(layout), |tie| Err(format!("cannot move: {tie}")))
+    ties.first().map_or(Ok(layout), |tie| Err(tie.to_string()))
 }
 
 /// The level that all of them were started with, if it is the same.

@@ -60,7 +60,7 @@ impl HomeWarden {
         for pid in self.sharers.pids.clone() {
             // Of one that has ended nothing moves.
             let kept = self.leases().keep(pid).unwrap_or(Ok(()));
-            kept.map_err(|name| format!("cannot move: {name}: a mapped file that is open for writing"))?;
+            kept.map_err(|name| format!("{name}: a mapped file that is open for writing"))?;
         }
         Ok(())
     }

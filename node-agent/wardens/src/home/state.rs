@@ -49,7 +49,7 @@ impl HomeWarden {
 
     /// What the family needs, or why it cannot move. Nothing is stopped for it.
     async fn needs(&mut self) -> Result<Needs, Vec<String>> {
-        let unreadable = |error: std::io::Error| vec![self.reason(describe(error))];
+        let unreadable = |error: std::io::Error| vec![explain(self.living(), describe(error))];
         let pid = self.living();
         let uid = procfs::user_of(pid).map_err(unreadable)?;
         let mut needs = Needs {
@@ -176,16 +176,7 @@ impl HomeWarden {
     pub(super) fn failure(&self, reason: String) -> FromWarden {
         // Without its body what is left at home is about to end.
         let goes_on = how_it_ended(self.living()).is_none() && !self.residence().is_lost();
-        FromWarden::Failed { goes_on, reason: self.reason(reason).into() }
-    }
-
-    /// Why a step failed: if the program has ended, then probably for that.
-    fn reason(&self, reason: String) -> String {
-        let pid = self.living();
-        match how_it_ended(pid) {
-            Some(how) => format!("process {pid} {how} while it was being moved ({reason})"),
-            None => reason,
-        }
+        FromWarden::Failed { goes_on, reason: explain(self.living(), reason).into() }
     }
 
     pub(super) fn report(&self, at: &str, started: Instant, pause: Duration, sent: Sent) -> MoveReport {
@@ -239,6 +230,11 @@ impl HomeWarden {
     }
 }
 
+/// Why a step failed: if the program has ended, then probably for that.
+fn explain(pid: u32, reason: String) -> String {
+    how_it_ended(pid).map_or(reason, |how| format!("process {pid} {how} while it was being moved"))
+}
+
 /// How a process has ended, in words; `None` if it has not.
 pub(super) fn how_it_ended(pid: u32) -> Option<String> {
     let Ok(state) = procfs::state(&pid.to_string()) else { return Some("ended".to_owned()) };
@@ -283,3 +279,16 @@ fn nice(pid: u32) -> u8 {
 
 /// One more is for the guests of a node whose owner wants it back.
 const NICE_MAX: u8 = 18;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_the_program_replaces_the_error_that_it_causes() {
+        // No process has this number.
+        let gone = u32::MAX;
+        assert_eq!(explain(gone, "ENOENT".into()), format!("process {gone} ended while it was being moved"));
+        assert_eq!(explain(std::process::id(), "ENOENT".into()), "ENOENT");
+    }
+}
