@@ -107,13 +107,12 @@ fn refuse_full_name(common: &Common, own: &Path, name: &Name) -> Result<(), Fail
         Ok(short) => format!("homing port rm {}", short.display()),
         Err(_) => "at its home, as its owner: homing port rm NAME".into(),
     };
-    let failure = if port.uid() == geteuid().as_raw() {
-        Failure::new(ExitCode::NotFound, what, "`port rm` takes a name within your directory at this node")
+    let why = if port.uid() == geteuid().as_raw() {
+        "`port rm` takes a name within your directory at this node".to_owned()
     } else {
-        let code = if geteuid().is_root() { ExitCode::NotFound } else { ExitCode::NotAllowed };
-        Failure::new(code, what, format!("it belongs to {}", machine::proc::user_name(port.uid())))
+        format!("it belongs to {}", machine::proc::user_name(port.uid()))
     };
-    Err(failure.next(next))
+    Err(Failure::new(ExitCode::NotFound, what, why).next(next))
 }
 
 /// Where a port of this user is.
