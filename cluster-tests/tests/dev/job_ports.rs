@@ -7,7 +7,8 @@ use crate::support::{Ground, eventually};
 pub(crate) fn at_the_usual_path() {
     let ground = Ground::new();
     let mut dev = ground.ready_dev(&["--nodes", "2"]);
-    let served = ground.homing(&["port", "serve", "greet", "--keep", "--", "echo", "hello"]);
+    let homing = |args: &[&str]| ground.command_of(0, args).output().unwrap();
+    let served = homing(&["port", "serve", "greet", "--keep", "--", "echo", "hello"]);
     assert!(served.status.success(), "{served:?}");
     let ports = ground.run_dir().join("port");
     assert!(eventually(|| ground.run_dir().join("dev/n2/run/port/n1/greet").exists()));
@@ -16,20 +17,20 @@ pub(crate) fn at_the_usual_path() {
     let program = lab::homing().unwrap();
     let submit = ["submit", "--home", "n2", "--cpus", "0", "--env", &variable, "--", "sh", "-ec"];
     let script = [r#""$0" port dir; "$0" port call n1/greet"#, program.to_str().unwrap()];
-    let submitted = ground.homing(&[&submit[..], &script].concat());
+    let submitted = homing(&[&submit[..], &script].concat());
     assert!(submitted.status.success(), "{submitted:?}");
     let job = String::from_utf8(submitted.stdout).unwrap();
-    let status = ground.homing(&["wait", job.trim(), "--timeout", "60s"]).status;
-    let logs = ground.homing(&["logs", job.trim()]);
+    let status = homing(&["wait", job.trim(), "--timeout", "60s"]).status;
+    let logs = homing(&["logs", job.trim()]);
     assert!(status.success(), "{logs:?}");
     assert_eq!(String::from_utf8_lossy(&logs.stdout), format!("{}/n2\nhello\n", ports.display()));
 
-    let removed = ground.homing(&["port", "rm", "n1/greet"]);
+    let removed = homing(&["port", "rm", "n1/greet"]);
     assert!(String::from_utf8_lossy(&removed.stderr).contains("homing port rm greet"), "{removed:?}");
     std::os::unix::fs::lchown(ports.join("n1/greet"), Some(4242), None).unwrap();
-    let removed = ground.homing(&["port", "rm", "n1/greet"]);
+    let removed = homing(&["port", "rm", "n1/greet"]);
     assert!(String::from_utf8_lossy(&removed.stderr).contains("belongs to"), "{removed:?}");
-    assert!(ground.homing(&["port", "rm", "greet"]).status.success());
+    assert!(homing(&["port", "rm", "greet"]).status.success());
 
     let interface = ground.interface();
     dev.interrupt();
