@@ -88,3 +88,16 @@ CASE(peak_memory_of_children)
     NEED(getrusage(RUSAGE_CHILDREN, &usage) == 0);
     SHOW(usage.ru_maxrss / 1024 >= MEMORY_MIB - 1);
 }
+
+/* Makes no call after its output, so home receives none from the guest. */
+CASE(spin_with_core_files)
+{
+    char directory[] = "cores.XXXXXX";
+
+    NEED(mkdtemp(directory) && chdir(directory) == 0);
+    NEED(setrlimit(RLIMIT_CORE, &(struct rlimit){100 * MIB, 100 * MIB}) == 0);
+    signal(SIGQUIT, SIG_DFL);
+    puts("spinning");
+    for (;;)
+        continue;
+}

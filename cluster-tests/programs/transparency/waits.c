@@ -127,3 +127,10 @@ CASE(timeouts_through_two_departures)
 {
     wait_through(4);
 }
+
+/* A program of this size is also stopped before its departure, to have its writes tracked. */
+CASE(timeouts_of_a_large_program)
+{
+    memset(memory(4 * MIB, MAP_PRIVATE), 1, 4 * MIB);
+    wait_through(1);
+}

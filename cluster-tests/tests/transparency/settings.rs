@@ -2,8 +2,8 @@
 
 use std::io::Write;
 
-use cluster_tests::lab::{Program, User, homing};
-use cluster_tests::support::{PATIENCE, migrate, restart, try_to_migrate, wait_for};
+use cluster_tests::lab::{Lab, Program, User, homing};
+use cluster_tests::support::{PATIENCE, homecomings, migrate, restart, try_to_migrate, wait_for};
 
 use super::cases::Course;
 use super::{PROGRAM, compare, lab, play};
@@ -88,6 +88,37 @@ pub(crate) fn crash_without_return() {
     restart(&lab, 2..=2, &[], &[("HOMING_FAIL", "pages:damage 1")]);
     let (code, output) = play(&lab, "core_of_a_fault", |pid, to| migrate(&lab, pid, to));
     assert!(code == 0 && output.contains("status = 11\n"), "{code}: {output}");
+}
+
+/// A core of the deputy would have none of the program's memory, so the program must come home to die.
+pub(crate) fn core_before_first_call() {
+    let lab = lab();
+    let running = lab.node(1).exec(&Program::new(PROGRAM).args(&["spin_with_core_files"])).unwrap();
+    running.wait_for_output(PATIENCE, |output| !output.is_empty()).unwrap();
+    migrate(&lab, running.pid(), "n2");
+    lab.node(1).run(&["kill", "-QUIT", &running.pid().to_string()]).unwrap();
+    assert_eq!(running.finish(PATIENCE).unwrap().code, 128 + 3);
+    assert_eq!(homecomings(&lab), ["a core dump after signal 3"]);
+}
+
+pub(crate) fn tracked_departure() {
+    assert_timeouts_hold(&lab(), true);
+}
+
+/// The guest fails after the freeze.
+pub(crate) fn failed_departure() {
+    let lab = lab();
+    restart(&lab, 2..=2, &[], &[("HOMING_FAIL", "guest.accept:kill")]);
+    assert_timeouts_hold(&lab, false);
+}
+
+/// Orders a departure halfway through ten kinds of waits.
+fn assert_timeouts_hold(lab: &Lab, departs: bool) {
+    let (code, output) = play(lab, "timeouts_of_a_large_program", |pid, to| {
+        assert_eq!(try_to_migrate(lab, pid, to).is_ok(), departs);
+    });
+    assert_eq!((code, output.matches("early 0, late 0").count()), (0, 10), "{output}");
+    assert!(!output.contains("result -4,"), "a call has ended with EINTR: {output}");
 }
 
 /// A sleep that began anew with each of them would never end.

@@ -1,4 +1,4 @@
-//! Ends the waits of a program that has come home at their original [deadlines](crate::process::deadline).
+//! Ends the waits of a program that has come home, or was thawed there, at their original [deadlines](crate::process::deadline).
 //!
 //! The warden ends with the return, so this runs in a process of its own. It attaches to a thread only for the moment of its
 //! deadline: the program can be debugged or migrated meanwhile.
@@ -29,22 +29,28 @@ pub struct TimedWait {
     deadline: Deadline,
 }
 
-/// Tags the calls that the threads of a process are about to make again, if they would otherwise end noticeably late.
+/// Tags the calls that the threads of a process are about to make again. Returns those that would end noticeably late.
 pub fn tag_calls(image: &mut ProcessImage) -> Vec<TimedWait> {
-    let mut waits = Vec::new();
-    for thread in &mut image.threads {
-        let Some(deadline) = thread.deadline else { continue };
-        let registers = &mut thread.registers;
-        // With another code the call has not begun, or the kernel keeps its deadline.
-        let starts_again =
-            [RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER].contains(&registers.rax.cast_signed());
-        let waited = Duration::from_millis(deadline.timeout_ms).saturating_sub(deadline.left());
-        if starts_again && registers.orig_rax == deadline.nr && waited >= NOTICEABLE {
-            registers.orig_rax = deadline.tag();
-            waits.push(TimedWait { pid: image.pid, tid: thread.tid, deadline });
-        }
+    let (pid, threads) = (image.pid, image.threads.iter_mut());
+    threads.filter_map(|thread| tag_call(pid, thread.tid, thread.deadline?, &mut thread.registers)).collect()
+}
+
+/// Tags the call that one thread is about to make again, and returns it if it would end noticeably late. A call that has only
+/// just begun is tagged too, or frequent migrations could postpone its end for ever.
+pub(crate) fn tag_call(
+    pid: u32,
+    tid: u32,
+    deadline: Deadline,
+    registers: &mut Registers,
+) -> Option<TimedWait> {
+    // With another code the call has not begun, or the kernel keeps its deadline.
+    let starts_again = [RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER].contains(&registers.rax.cast_signed());
+    if !starts_again || registers.orig_rax != deadline.nr {
+        return None;
     }
-    waits
+    registers.orig_rax = deadline.tag();
+    let waited = Duration::from_millis(deadline.timeout_ms).saturating_sub(deadline.left());
+    (waited >= NOTICEABLE).then_some(TimedWait { pid, tid, deadline })
 }
 
 /// Returns when each of the calls has ended, by itself or at its deadline.

@@ -4,7 +4,8 @@ use std::collections::HashSet;
 use std::io;
 use std::time::Duration;
 
-use crate::leave::waits::Waits;
+use crate::back::timeouts::{TimedWait, tag_call};
+use crate::leave::waits::{Waits, tag_poll};
 use crate::process::landing::without_leak;
 use crate::process::tracee::{Running, Stopped, TraceError, Waiter};
 use crate::procfs;
@@ -66,19 +67,18 @@ impl Frozen {
                 Ok(0) => {
                     // Thread ids wrap round, so the leader's need not be the lowest.
                     frozen.threads.sort_by_key(|thread| (thread.task.tid() != pid, thread.task.tid()));
-                    for thread in &frozen.threads {
-                        // A thread that has died fails the next step.
-                        let _ = frozen.waits.confirm(pid, &thread.task);
-                    }
+                    frozen.confirm_waits();
                     return Ok(frozen);
                 }
                 Ok(_) => {}
                 Err(error) => {
+                    frozen.confirm_waits();
                     frozen.thaw();
                     return Err(error);
                 }
             }
         }
+        frozen.confirm_waits();
         frozen.thaw();
         Err(FreezeError::Restless(pid))
     }
@@ -86,12 +86,30 @@ impl Frozen {
     /// Lets every thread go, untraced, with the signal that was on its way; what an instruction has raised it will raise
     /// again.
     pub fn thaw(self) {
+        drop(self.thaw_with_waits());
+    }
+
+    /// As [`Frozen::thaw`]. The kernel starts some timeouts again: returns the calls that end noticeably late unless the caller has
+    /// them [ended in time](crate::back::timeouts). Either way the next freeze finds their original deadlines.
+    #[must_use]
+    pub fn thaw_with_waits(self) -> Vec<TimedWait> {
+        let mut waits = Vec::new();
         for thread in self.threads {
             // A thread that has died needs no letting go.
-            let _ = hide_interruption(&thread.task);
+            if let Ok(wait) = hide_interruption(self.pid, &thread.task, &self.waits) {
+                waits.extend(wait);
+            }
             let _ = thread
                 .task
                 .detach(thread.signal.filter(|info| !info.is_fault()).map_or(0, |info| info.signo()));
+        }
+        waits
+    }
+
+    fn confirm_waits(&mut self) {
+        for thread in &self.threads {
+            // A thread that has died fails the next step.
+            let _ = self.waits.confirm(self.pid, &thread.task);
         }
     }
 
@@ -105,7 +123,7 @@ impl Frozen {
             }
             // Without options: were a process or thread born between here and the stop, it would be traced as well, and
             // nobody would ever let it go.
-            match Running::seize(tid, 0).and_then(|task| task.interrupt().map(|()| task)) {
+            match seize(pid, tid).and_then(|task| task.interrupt().map(|()| task)) {
                 Ok(task) => seized.push(task),
                 Err(TraceError::Died(_)) => {}
                 // EPERM: the kernel attaches to no thread that is on its way out.
@@ -211,12 +229,33 @@ fn has_ended(pid: u32, tid: u32) -> bool {
     procfs::state(&format!("{pid}/task/{tid}")).map_or(true, |state| matches!(state, 'Z' | 'X'))
 }
 
-/// A call that ended early only because of the freeze goes on.
-fn hide_interruption(task: &Stopped) -> Result<(), TraceError> {
-    let registers = task.registers()?;
-    let settled = without_leak(registers);
-    if settled == registers { Ok(()) } else { task.set_registers(&settled) }
+/// Attaches to a thread. `homing end-waits` may be tracing it for a moment.
+fn seize(pid: u32, tid: u32) -> Result<Running, TraceError> {
+    for _ in 0..SEIZE_RETRIES {
+        match Running::seize(tid, 0) {
+            Err(_) if !has_ended(pid, tid) => std::thread::sleep(SEIZE_PAUSE),
+            result => return result,
+        }
+    }
+    Running::seize(tid, 0)
 }
+
+/// A call that ended early only because of the freeze goes on, tagged with its deadline if it has one.
+fn hide_interruption(pid: u32, task: &Stopped, waits: &Waits) -> Result<Option<TimedWait>, TraceError> {
+    let (tid, registers) = (task.tid(), task.registers()?);
+    let mut settled = without_leak(registers);
+    let wait = waits.deadline(tid).and_then(|deadline| {
+        tag_poll(deadline, &mut settled);
+        tag_call(pid, tid, deadline, &mut settled)
+    });
+    if settled != registers {
+        task.set_registers(&settled)?;
+    }
+    Ok(wait)
+}
+
+const SEIZE_RETRIES: usize = 20;
+const SEIZE_PAUSE: Duration = Duration::from_millis(5);
 
 /// Passes over the thread list before giving up on a process that never stands still.
 const ROUNDS_MAX: usize = 100;

@@ -58,15 +58,17 @@ impl Waits {
         self.0.get(&tid)?.deadline
     }
 
-    /// Keeps the deadline of a thread that has just stopped only if it is still in the same call. A call that came home with a
-    /// deadline has it in its number, which becomes a plain one again.
+    /// Keeps the deadline of a thread that has just stopped only if it is still in the same call. A call that came home or was
+    /// thawed with a deadline has it in its number, which becomes a plain one again.
     pub(super) fn confirm(&mut self, pid: u32, task: &Stopped) -> Result<(), TraceError> {
         let (tid, registers) = (task.tid(), task.registers()?);
         let is_waiting = deadline::is_interruption(registers.rax.cast_signed());
         if let Some(nr) = deadline::untagged(&registers) {
+            let plain = without_tag(registers, nr);
+            let tag = registers.orig_rax - nr + if nr == RESTART { POLL } else { nr };
             self.0.entry(tid).or_default().deadline =
-                Deadline::from_tag(pid, &registers).filter(|_| is_waiting);
-            return task.set_registers(&Registers { orig_rax: nr, ..registers });
+                Deadline::from_tag(pid, &Registers { orig_rax: tag, ..registers }).filter(|_| is_waiting);
+            return task.set_registers(&plain);
         }
         if let Some(wait) = self.0.get_mut(&tid) {
             // The stop is the only sleep since then.
@@ -76,6 +78,27 @@ impl Waits {
         }
         Ok(())
     }
+}
+
+/// Tags an interrupted `poll`, which is about to be thawed. The kernel keeps its deadline in the restart block, but a deputy cannot
+/// use that block for a long array. The kernel's own restart would drop the tag, so the registers name `restart_syscall` themselves.
+pub(super) fn tag_poll(deadline: Deadline, registers: &mut Registers) {
+    if registers.rax.cast_signed() == RESTART_BLOCK && registers.orig_rax == POLL && deadline.nr == POLL {
+        registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
+        registers.orig_rax = Deadline { nr: RESTART, ..deadline }.tag();
+    }
+}
+
+/// The registers of a thread whose tagged call has this number, as they would be without the tag.
+fn without_tag(registers: Registers, nr: u64) -> Registers {
+    if registers.rax == registers.orig_rax {
+        // The kernel has set the call up for its restart already.
+        return Registers { rax: nr, orig_rax: nr, ..registers };
+    }
+    if nr == RESTART && [RESTART_BLOCK, RESTART_WITHOUT_HANDLER].contains(&registers.rax.cast_signed()) {
+        return Registers { rax: RESTART_BLOCK.cast_unsigned(), orig_rax: POLL, ..registers };
+    }
+    Registers { orig_rax: nr, ..registers }
 }
 
 /// Makes the registers say in a portable way that a call was interrupted: restart blocks (-516) are kept by the
@@ -201,6 +224,7 @@ fn exec_start_ns(task: &str) -> Option<u64> {
 const PROCESSOR_FIELD: usize = 39;
 
 const EINTR: i64 = -4;
+const POLL: u64 = libc::SYS_poll.cast_unsigned();
 
 #[cfg(test)]
 mod tests {

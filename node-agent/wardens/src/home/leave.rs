@@ -204,6 +204,8 @@ impl HomeWarden {
         let foothold = self.foothold.ok_or("no address range of homing's own")?;
         let (shared, leases) = (std::mem::take(&mut self.shared), std::mem::take(&mut self.leases));
         let mut deputy = Deputy::new(foothold, Rc::clone(&self.waiter), shared, leases);
+        // A signal can arrive before the body's first call, and the terms decide which side dumps core.
+        deputy.serve(self.present().map(|guest| guest.terms).unwrap_or_default());
         for Leaver { frozen, image, area, .. } in leavers {
             let all = frozen.zip(image).zip(area);
             let ((frozen, image), area) = all.ok_or("the program was not taken")?;

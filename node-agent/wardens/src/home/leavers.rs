@@ -9,6 +9,7 @@ use migration::travel::reports::Reports;
 
 use super::HomeWarden;
 use super::footprint::Footprint;
+use super::recall::end_in_time;
 use crate::common::describe;
 
 /// What there is of the programs that leave home together: all who see each other's memory.
@@ -85,7 +86,7 @@ impl HomeWarden {
         match area {
             Ok(area) => Ok((frozen, area)),
             Err(reason) => {
-                frozen.thaw();
+                thaw(frozen);
                 Err(reason)
             }
         }
@@ -100,7 +101,7 @@ impl HomeWarden {
         let tracker = watch::writes(&mut frozen, &area, &self.waiter).map_err(describe);
         // Some kernels let only the tracer write to program text.
         let erased = area.erase();
-        frozen.thaw();
+        thaw(frozen);
         erased.map_err(describe)?;
         Ok(Some((tracker?, area)))
     }
@@ -112,9 +113,14 @@ pub(super) fn go_on(Leaving(leavers): Leaving) {
         if let (Some(frozen), Some(area)) = (frozen, area) {
             // The page stays a private copy until a later move drops it.
             let _ = area.erase();
-            frozen.thaw();
+            thaw(frozen);
         }
     }
+}
+
+/// Resumes a program at home. Its waiting calls keep their deadlines.
+pub(super) fn thaw(frozen: Frozen) {
+    end_in_time(&frozen.thaw_with_waits());
 }
 
 /// Below this the whole memory goes faster than it is tracked.

@@ -7,6 +7,7 @@ use migration::procfs;
 use migration::sys::ptrace;
 
 use super::HomeWarden;
+use super::leavers::thaw;
 use crate::control::Requirements;
 
 impl HomeWarden {
@@ -25,7 +26,7 @@ impl HomeWarden {
         let runs = timers::probe(&mut frozen, &area, &self.waiter);
         // It may have ended.
         let _ = area.erase();
-        frozen.thaw();
+        thaw(frozen);
         runs.unwrap_or(false)
     }
 
@@ -45,7 +46,7 @@ impl HomeWarden {
         let (frozen, _) = self.stop_at_home(pid, None).ok()?;
         let areas = frozen.threads.iter().filter_map(|thread| ptrace::rseq_area(thread.task.tid()).ok());
         let bytes = areas.map(|area| area.size).max();
-        frozen.thaw();
+        thaw(frozen);
         bytes
     }
 }

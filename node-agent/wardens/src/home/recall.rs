@@ -240,7 +240,7 @@ impl HomeWarden {
 }
 
 /// Starts the process that ends these calls at their deadlines. It may outlive the warden.
-fn end_in_time(waits: &[TimedWait]) {
+pub(super) fn end_in_time(waits: &[TimedWait]) {
     if waits.is_empty() {
         return;
     }
