@@ -35,6 +35,7 @@ fn main() -> ExitCode {
         .on_namespaces("mo2_direct_ways_do_what_the_kernel_does", cases::play_ways)
         .on_namespaces("mo1_direct_ways_take_a_pipeline_past_its_home", ways::pipeline)
         .on_namespaces("direct_ways_lose_no_byte_by_cuts_deaths_and_outsiders", ways::faults)
+        .on_namespaces("direct_ways_keep_their_bytes_ahead_of_a_slow_outsider", ways::slow_outsiders)
         .on_namespaces("direct_ways_let_a_server_outlast_a_silent_client", ways::server)
         .on_namespaces("the_manual_plays_as_printed", names::manual)
         .on_namespaces("m19_a_name_follows_its_socket", names::follow_their_sockets)
@@ -93,6 +94,7 @@ fn main() -> ExitCode {
         .fold(tests, |tests, (file, case)| {
             tests.on_namespaces(&case.clone(), move || cases::play(file, &case))
         })
+        .on_namespaces("direct_ways_lose_no_byte_by_stalled_wardens", ways::stalled_wardens)
         .on_namespaces("rp1_stubs_in_rust_and_python", clients::stubs)
         .on_namespaces("psql_gets_all_or_an_error", || clients::all_or_an_error(&clients::PSQL))
         .on_namespaces("grpc_gets_all_or_an_error", || clients::all_or_an_error(&clients::GRPC))

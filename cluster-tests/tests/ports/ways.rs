@@ -3,8 +3,10 @@
 use std::fs;
 use std::io::Write;
 use std::process::ChildStdin;
+use std::thread;
+use std::time::Duration;
 
-use cluster_tests::lab::{Lab, LabNode, Running, kill};
+use cluster_tests::lab::{Lab, LabNode, Running, kill, resume, suspend};
 use cluster_tests::support::{PATIENCE, migrate, nobody_is_away, times, try_to_migrate, wait_for};
 
 use crate::ground::{await_port, await_word, end, lab, output, said, send_to, start};
@@ -19,10 +21,16 @@ struct Pipeline {
 
 impl Pipeline {
     fn start(lab: &Lab) -> Pipeline {
-        let mut shell =
-            start(lab.node(1), "python3 -S /tmp/source.py | tr a b | sha256sum; echo ${PIPESTATUS[@]}");
+        Pipeline::ending_in(lab, "sha256sum", "")
+    }
+
+    /// The same with another last stage.
+    fn ending_in(lab: &Lab, last: &str, arguments: &str) -> Pipeline {
+        let script =
+            format!("python3 -S /tmp/source.py | tr a b | {last} {arguments}; echo ${{PIPESTATUS[@]}}");
+        let mut shell = start(lab.node(1), &script);
         await_word(&shell, "ready");
-        let stages = ["python3", "tr", "sha256sum"].map(|name| shell.child(name, PATIENCE).unwrap().pid);
+        let stages = ["python3", "tr", last].map(|name| shell.child(name, PATIENCE).unwrap().pid);
         stages.into_iter().zip(["n2", "n3", "n4"]).for_each(|(pid, to)| migrate(lab, pid, to));
         let pipeline = Pipeline { orders: shell.stdin().unwrap(), shell, stages };
         await_ways(lab, 2);
@@ -54,11 +62,16 @@ impl Pipeline {
 /// Until so many pipes and connections of n1 are direct.
 #[track_caller]
 fn await_ways(lab: &Lab, count: usize) {
+    wait_for("direct ways", || pidfds(lab) == 4 * count);
+}
+
+/// Counts those of the home wardens of n1, which hold two for each end that they have lent.
+fn pidfds(lab: &Lab) -> usize {
     let lent = |warden: u32| {
         let open = fs::read_dir(format!("/proc/{warden}/fd")).into_iter().flatten().flatten();
         open.filter(|fd| fd.path().read_link().is_ok_and(|to| to.to_string_lossy().contains("pidfd"))).count()
     };
-    wait_for("direct ways", || lab.node(1).home_wardens().into_iter().map(lent).sum::<usize>() == 4 * count);
+    lab.node(1).home_wardens().into_iter().map(lent).sum::<usize>()
 }
 
 pub(crate) fn pipeline() {
@@ -107,6 +120,68 @@ pub(crate) fn faults() {
         strike(&mut pipeline);
         output(lab.node(1), &format!("kill -CONT {reader}"));
         pipeline.ends_with(statuses);
+    }
+}
+
+/// An outsider has written and still has the pipe open when the way is folded, as any `echo` may on a busy machine.
+pub(crate) fn slow_outsiders() {
+    let lab = lab(4);
+    let lines: Vec<_> = (0..3000).map(|number| format!("{number:9}")).collect();
+    for stays in [false, true] {
+        let mut pipeline = Pipeline::ending_in(&lab, "grep", "-aoE 'outsider| {5,8}[0-9]+' > /tmp/heard");
+        let [writer, reader, _] = pipeline.stages;
+        let mut outsider = start(
+            lab.node(1),
+            &format!("read; {{ echo outsider; read; }} > /proc/{writer}/fd/1; echo closed"),
+        );
+        let mut cues = outsider.stdin().unwrap();
+        pipeline.order("rest");
+        output(lab.node(1), &format!("kill -STOP {reader}"));
+        pipeline.order("lines 3000");
+        writeln!(cues).unwrap();
+        // The writer's end comes back just when the reader's warden is about to put the unread bytes back.
+        wait_for("the fold", || pidfds(&lab) <= if stays { 4 } else { 6 });
+        writeln!(cues).unwrap();
+        assert_eq!(end(outsider), (0, "closed".into()));
+        output(lab.node(1), &format!("kill -CONT {reader}"));
+        drop(pipeline.orders);
+        assert!(end(pipeline.shell).1.ends_with("0 0 0"));
+
+        let heard = output(lab.node(1), "echo begin; cat /tmp/heard");
+        let mut heard: Vec<_> = heard.lines().skip(1).collect();
+        let position = heard.iter().position(|line| *line == "outsider").unwrap();
+        heard.remove(position);
+        assert_eq!(heard, lines);
+        assert!(stays || position == lines.len(), "the outsider's line is at {position}");
+    }
+}
+
+/// Each warden of a way stands still for longer than any step may take: once while bytes flow, once while an outsider writes.
+pub(crate) fn stalled_wardens() {
+    const STALL: Duration = Duration::from_secs(6);
+    let lab = lab(4);
+    for victim in 0..5 {
+        let mut pipeline = Pipeline::start(&lab);
+        let guests = [2, 3].map(|node| lab.node(node).guest_wardens());
+        let warden = [lab.node(1).home_wardens(), guests.concat()].concat()[victim];
+        let [writer, reader, _] = pipeline.stages;
+        suspend(warden);
+        thread::sleep(STALL);
+        resume(warden);
+        pipeline.order("pour 1");
+        await_ways(&lab, 2);
+
+        pipeline.order("rest");
+        output(lab.node(1), &format!("kill -STOP {reader}"));
+        pipeline.order("lines 3000");
+        suspend(warden);
+        output(lab.node(1), &format!("echo outsider > /proc/{writer}/fd/1"));
+        thread::sleep(STALL);
+        resume(warden);
+        pipeline.order("count outsider");
+        output(lab.node(1), &format!("kill -CONT {reader}"));
+        pipeline.ends_with("0 0 0");
+        wait_for("the end of the wardens", || nobody_is_away(&lab) && lab.node(1).home_wardens().is_empty());
     }
 }
 

@@ -3,11 +3,12 @@
 mod kinds;
 mod object;
 mod offers;
+mod outsiders;
 mod survey;
 
 mod wishes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
@@ -36,6 +37,8 @@ pub(super) enum WayEvent {
     Heard(WayId, Option<Word>),
     Surveyed(Box<Surveyed>),
     Alarm,
+    /// They have closed the pipe, or their time is up.
+    OutsidersChanged(WayId),
 }
 
 /// Those of one family.
@@ -64,6 +67,10 @@ struct Lent {
     found: Option<Found>,
     object: Option<Object>,
     calls: u64,
+    /// Not carried out yet. They stay here, in order, while a pour [waits](outsiders).
+    actions: VecDeque<LoanAction>,
+    is_waiting: bool,
+    pour_by: Option<Instant>,
 }
 
 impl HomeWarden {
@@ -95,6 +102,11 @@ impl HomeWarden {
             }
             WayEvent::Surveyed(surveyed) => self.surveyed(&surveyed),
             WayEvent::Alarm => drop(self.folding_ways()),
+            WayEvent::OutsidersChanged(way) => {
+                if let Some(lent) = self.loans.lent.remove(&way) {
+                    self.act_on_loan(way, Lent { is_waiting: false, ..lent });
+                }
+            }
         }
         self.survey_if_due();
     }
@@ -174,7 +186,15 @@ impl HomeWarden {
 
     fn step_loan(&mut self, way: WayId, event: LoanEvent) {
         let Some(mut lent) = self.loans.lent.remove(&way) else { return };
-        for action in lent.loan.step(event) {
+        lent.actions.extend(lent.loan.step(event));
+        self.act_on_loan(way, lent);
+    }
+
+    /// Does what the loan has asked for, and puts it back unless it is over.
+    fn act_on_loan(&mut self, way: WayId, mut lent: Lent) {
+        while !self.awaits_outsiders(way, &mut lent)
+            && let Some(action) = lent.actions.pop_front()
+        {
             match action {
                 // Of one that is gone the loan hears by itself.
                 LoanAction::Order(order) => drop(self.guests.say(lent.guest, ToGuest::Way(way, order))),

@@ -84,10 +84,20 @@ impl Object {
 
     /// Whether somebody has written by `/proc/PID/fd` and is gone again, so that his bytes can be put behind the way's.
     fn has_had_a_visitor(&self) -> bool {
+        self.has_foreign_bytes() && self.outsiders().is_empty()
+    }
+
+    /// Whether the object holds bytes that could be taken out. It was drained, so they are an outsider's.
+    pub(super) fn has_foreign_bytes(&self) -> bool {
+        ioctl_fionread(&self.reads).is_ok_and(|bytes| bytes > 0) && !has_rights(ours(&self.reads))
+    }
+
+    /// The descriptors of the other end that were not there when it was lent. Walks through `/proc`.
+    pub(super) fn outsiders(&self) -> Vec<Descriptor> {
         let Found { opposite, warden, others, .. } = &self.found;
-        ioctl_fionread(&self.reads).is_ok_and(|bytes| bytes > 0)
-            && !has_rights(ours(&self.reads))
-            && Survey::take().holders(*opposite, Some(*warden)).iter().all(|holder| others.contains(holder))
+        let mut holders = Survey::take().holders(*opposite, Some(*warden));
+        holders.retain(|holder| !others.contains(holder));
+        holders
     }
 
     fn watch(&self, watches: &[Watch]) -> io::Result<()> {

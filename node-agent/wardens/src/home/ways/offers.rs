@@ -1,6 +1,6 @@
 //! From a wish to a drained object. An end is examined twice: for the offer, and when no call can change it any more.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use ipc_home::ways::protocol::{Descriptor, Partner, WayId, Word};
@@ -57,6 +57,9 @@ impl HomeWarden {
                 found: None,
                 object: None,
                 calls: 0,
+                actions: VecDeque::new(),
+                is_waiting: false,
+                pour_by: None,
             },
         );
         Some(way)
