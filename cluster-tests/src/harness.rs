@@ -1,4 +1,4 @@
-//! Tests that know what they need, for test targets without the built-in harness.
+//! A test harness whose tests declare their prerequisites, for test targets that disable the built-in harness.
 
 use std::env;
 use std::os::unix::fs::MetadataExt;
@@ -8,7 +8,7 @@ use libtest_mimic::{Arguments, Trial};
 
 use crate::lab::Ground;
 
-/// The tests of one target.
+/// The tests of one test target.
 #[derive(Default)]
 pub struct Tests {
     trials: Vec<Trial>,
@@ -21,7 +21,7 @@ impl std::fmt::Debug for Tests {
 }
 
 impl Tests {
-    /// No tests yet.
+    /// Creates an empty list of tests.
     #[must_use]
     pub fn new() -> Tests {
         Tests::default()
@@ -33,26 +33,26 @@ impl Tests {
         self.add(name.to_owned(), true, run)
     }
 
-    /// Adds a test that runs on each ground, as `namespaces::NAME` and `containers::NAME`.
+    /// Adds a test that runs on both backends, as `namespaces::NAME` and `containers::NAME`.
     #[must_use]
     pub fn on_each_ground(self, name: &str, run: impl FnOnce(Ground) + Send + Clone + 'static) -> Tests {
         let (first, second) = (run.clone(), run);
         self.on_namespaces(name, || first(Ground::Namespaces)).on(Ground::Containers, name, second)
     }
 
-    /// Adds a test of what only namespaces can show.
+    /// Adds a test that runs only on the namespaces backend.
     #[must_use]
     pub fn on_namespaces(self, name: &str, run: impl FnOnce() + Send + 'static) -> Tests {
         self.on(Ground::Namespaces, name, |_| run())
     }
 
-    /// Adds a test that runs on `ground`, as `GROUND::NAME`.
+    /// Adds a test that runs on `backend`, as `BACKEND::NAME`.
     #[must_use]
     pub fn on(self, ground: Ground, name: &str, run: impl FnOnce(Ground) + Send + 'static) -> Tests {
         self.on_with(&[], ground, name, run)
     }
 
-    /// The same for a test that needs these programs of this machine.
+    /// Like [`Tests::on`], but the test is ignored unless `programs` are installed on this machine.
     #[must_use]
     pub fn on_with(
         self,
@@ -68,7 +68,7 @@ impl Tests {
         self.add(format!("{}::{name}", ground.name()), possible, move || run(ground))
     }
 
-    /// Runs what the command line asks for; to be returned from `main`.
+    /// Runs the tests selected on the command line; `main` should return the result.
     #[must_use]
     pub fn run(self) -> ExitCode {
         libtest_mimic::run(&Arguments::from_args(), self.trials).exit_code()
@@ -105,8 +105,8 @@ fn has_container_engine() -> bool {
     info.is_ok_and(|status| status.success())
 }
 
-/// What emulated machines are made with.
+/// Programs needed to build and run emulated machines.
 const EMULATION: [&str; 5] = ["busybox", "cpio", "ip", "qemu-system-x86_64", "xz"];
 
-/// Environment variable that keeps to one ground.
+/// Environment variable that restricts the tests to one backend.
 pub const GROUND_SWITCH: &str = "HOMING_LAB";

@@ -1,74 +1,76 @@
-//! Whether what clients were told of an object can be explained by one order of all that they did.
+//! A linearizability checker: tests whether one total order of operations explains all replies that clients received.
 //!
-//! Each operation takes effect at one moment between its question and its answer: that is linearizability (Herlihy and
-//! Wing, 1990). The search tries one order after the other, and none twice that leads to the same state by the same
-//! operations (Wing and Gong, 1993; Lowe, 2017). Objects that have nothing to do with each other are checked each for
-//! itself, which keeps it cheap.
+//! A history is linearizable if each operation takes effect at one instant between its request and its reply (Herlihy
+//! and Wing, 1990). The search tries orders one by one, and skips any that reaches the same state with the same set of
+//! operations as an earlier one (Wing and Gong, 1993; Lowe, 2017). Independent objects are checked separately, which
+//! keeps the search cheap.
 //!
-//! A *look* is answered by one server from what that has heard, which may be less than what is agreed. It promises less:
-//! nothing from the future, nothing older than what the same server has said before, and whatever was done there. Looks
-//! are ordered among the operations of their server, and before what begins after them; a history without looks is
-//! linearizable if it can be explained, and one with looks has *ordered sequential consistency* (Lev-Ari et al., 2017).
+//! A *local read* is served by one server from its own copy, which may lag behind the committed state. It guarantees
+//! less: it returns nothing from the future, nothing older than that server's earlier replies, and reflects all
+//! operations completed on that server. Local reads are ordered among the operations of their server, and before
+//! operations that start after them. A history that passes is linearizable if it has no local reads, and otherwise has
+//! *ordered sequential consistency* (Lev-Ari et al., 2017).
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::hash::Hash;
 
-/// What can be done to an object, with the answer that it gave.
+/// An operation on an object, together with the reply that it received.
 pub trait Action: fmt::Debug {
-    /// The object.
+    /// State of the object.
     type State: Clone + Eq + Hash + fmt::Debug;
 
-    /// What the object is afterwards; none if it never gives this answer in that state.
+    /// Returns the state after this action, or `None` if the reply is impossible in `state`.
     fn apply(&self, state: &Self::State) -> Option<Self::State>;
 
-    /// True if it never changes the object, in any state that gives this answer.
+    /// Returns whether this action leaves the object unchanged in every state that allows its reply.
     fn only_reads(&self) -> bool;
 }
 
 /// One operation of a client.
 #[derive(Clone, Debug)]
 pub struct Operation<A> {
-    /// What was done.
+    /// The action and its reply.
     pub action: A,
-    /// When the client asked, by any clock that is the same for all.
+    /// Time of the request, on a clock that all clients share.
     pub begun: u64,
-    /// What is known of its end.
+    /// When and whether the operation completed.
     pub end: End,
-    /// Who has answered. A server that was started again is another one.
+    /// ID of the server that replied. A restarted server gets a new ID.
     pub server: u64,
-    /// It was answered from what this server had heard.
+    /// Whether this is a local read, served from the server's own copy.
     pub is_look: bool,
 }
 
-/// What is known of the end of an operation.
+/// When and whether an operation completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The client had the answer then.
+    /// The client received the reply at this time.
     At(u64),
-    /// It has taken effect at any time after it began.
+    /// The operation took effect at some unknown time after it started.
     Sometime,
-    /// It may have taken effect at any time after it began, or not at all.
+    /// The operation may have taken effect at any time after it started, or not at all.
     Perhaps,
 }
 
-/// No order explains what was answered.
+/// Error for a history that no order of operations explains.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no order explains these answers; the longest try ends in state {state} before any of {stuck:#?}")]
+#[error("history is not linearizable: the longest valid order ends in state {state}, which allows none of \
+ {stuck:#?}")]
 pub struct Unexplained {
-    /// After the longest order that explains some of them.
+    /// State after the longest valid partial order.
     pub state: String,
-    /// What could have come next, and contradicts that state.
+    /// The operations that could come next but contradict that state.
     pub stuck: Vec<String>,
 }
 
-/// Looks for an order that explains all answers.
+/// Searches for an order of `operations` that explains all replies.
 ///
 /// # Errors
-/// [`Unexplained`] if there is none.
+/// Returns [`NotLinearizable`] if there is no such order.
 ///
 /// # Panics
-/// If the history is so tangled that it cannot be told within [`STATES_MAX`] states.
+/// Panics if the search needs more than [`STATES_MAX`] states.
 pub fn explain<A: Action>(start: &A::State, operations: &[Operation<A>]) -> Result<(), Unexplained> {
     let nothing = Unexplained { state: format!("{start:?}"), stuck: Vec::new() };
     let mut search = Search { operations, seen: HashSet::new(), longest: (0, nothing) };
@@ -78,16 +80,16 @@ pub fn explain<A: Action>(start: &A::State, operations: &[Operation<A>]) -> Resu
 
 struct Search<'a, A: Action> {
     operations: &'a [Operation<A>],
-    /// What was done, and what came of it: all that the rest depends on.
+    /// Visited pairs of applied operations and resulting state; the rest of the search depends on nothing else.
     seen: HashSet<(Vec<bool>, A::State)>,
-    /// How many operations the longest order has, and how it ends.
+    /// Length of the longest valid order so far, and the error that describes its end.
     longest: (usize, Unexplained),
 }
 
 impl<A: Action> Search<'_, A> {
-    /// Whether some order of what is not yet done explains it.
+    /// Returns whether some order of the remaining operations explains their replies, starting from `state`.
     fn goes_on(&mut self, mut done: Vec<bool>, state: A::State) -> bool {
-        // Whoever only reads and is right now can just as well do it now.
+        // A read-only operation that is valid in the current state can be applied immediately without loss.
         let mut next = self.next(&done);
         loop {
             let reads = next.iter().copied().filter(|at| self.operations[*at].action.only_reads());
@@ -111,7 +113,7 @@ impl<A: Action> Search<'_, A> {
         next.into_iter().any(|at| {
             let operation = &self.operations[at];
             let after = operation.action.apply(&state);
-            // What perhaps never happened, and would change nothing, need not happen.
+            // Skip an indeterminate operation that would not change the state, since it need not have happened.
             let counts = |after: &A::State| operation.end != End::Perhaps || *after != state;
             after.filter(counts).is_some_and(|after| {
                 let mut done = done.clone();
@@ -121,7 +123,7 @@ impl<A: Action> Search<'_, A> {
         })
     }
 
-    /// What can come next: nothing that is still to come must have come before it.
+    /// Returns the operations that may come next: those that no other remaining operation must precede.
     fn next(&self, done: &[bool]) -> Vec<usize> {
         let left = || self.operations.iter().enumerate().filter(|(at, _)| !done[*at]);
         let (mut first_end, mut first_ends) = (u64::MAX, BTreeMap::new());
@@ -148,7 +150,7 @@ impl<A: Action> Search<'_, A> {
     }
 }
 
-/// Of one search.
+/// Maximum number of states that one search may visit.
 pub const STATES_MAX: usize = 200_000;
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! Proves: a lab of nodes that can fail, self-checking guest programs, scenarios and benches.
+//! End-to-end test support: a lab of distinguishable nodes, self-checking test programs, scenarios and benchmarks.
 //!
-//! `cluster-tests/run` as root runs everything, on all grounds. What needs root, a container engine or an emulator and does not
-//! find it is listed as ignored, so that nextest counts it as skipped and never as passed.
-//! `HOMING_LAB=namespaces`, `containers` or `machines` keeps to one ground.
+//! Run `cluster-tests/run` as root to run everything on all backends. A test that needs root, a container engine or an
+//! emulator and lacks it is marked as ignored, so that nextest counts it as skipped rather than passed. Set
+//! `HOMING_LAB` to `namespaces`, `containers` or `machines` to use only one backend.
 #![forbid(unsafe_code)]
 
 pub mod check;

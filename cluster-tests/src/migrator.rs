@@ -1,5 +1,5 @@
-//! Migrations without a pause, for tests that check results and not whether each migration succeeds.
-#![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "for tests")]
+//! Back-to-back migrations, for tests that check a program's results rather than the success of each migration.
+#![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "test helpers may panic")]
 
 use std::collections::BTreeMap;
 use std::{env, fmt};
@@ -9,7 +9,7 @@ use crate::lab::{Ground, Lab};
 /// A cluster of three nodes.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The nodes. Programs are started at `n1`.
+    /// The nodes. Programs are started on `n1`.
     pub lab: Lab,
 }
 
@@ -35,7 +35,7 @@ impl Cluster {
         }
         let errors = String::from_utf8_lossy(&moved.errors);
         if errors.contains("came home by itself") {
-            // Another thread may have ended the stay already.
+            // Another thread may already have cleared the requirement to stay at home.
             let _ = home.end_stays();
         }
         let reason = errors.lines().filter(|line| !line.trim_start().starts_with("next:"));
@@ -46,7 +46,7 @@ impl Cluster {
         false
     }
 
-    /// The threads of every node with what they wait for, and the end of its logs.
+    /// Returns every node's threads with their wait channels, and the tails of its logs.
     #[must_use]
     pub fn diagnosis(&self) -> String {
         let nodes = self.lab.nodes().iter().map(|node| {
@@ -60,12 +60,12 @@ impl Cluster {
     }
 }
 
-/// The outcomes of requests to migrate.
+/// Counts of the outcomes of migration requests.
 #[derive(Debug, Default)]
 pub struct Tally {
-    /// Requests that succeeded.
+    /// Number of successful migrations.
     pub migrations: usize,
-    /// The others, by exit code and by message without its numbers and node names.
+    /// Number of failures, by exit code and by message with numbers and node names masked.
     failures: BTreeMap<(i32, String), usize>,
 }
 
@@ -77,12 +77,12 @@ impl fmt::Display for Tally {
     }
 }
 
-/// The number in an environment variable, if that is set.
+/// Parses an environment variable as a number, if it is set.
 #[must_use]
 pub fn number_from(variable: &str) -> Option<usize> {
     let text = env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number")))
 }
 
-/// Thousands of wardens leave a log each, and most of those are empty.
+/// Prints the tails of recent non-empty logs. Thousands of wardens leave one log each, and most are empty.
 const RECENT_LOGS: &str = "find /run/homing/wardens /var/log/homing.log -name '*.log' -size +0 -mmin -5 -exec tail -v -n 15 {} + || true";

@@ -1,4 +1,4 @@
-//! The self-checking guest programs: `programs/*.c` and `programs/*.go`, compiled when a test asks for them, and
+//! The self-checking test programs: `programs/*.c` and `programs/*.go`, which are compiled on demand, and
 //! `src/bin/*.rs`.
 
 mod directories;
@@ -14,47 +14,48 @@ use crate::lab::{self, LabError};
 pub use directories::{address_space, generated, transparency};
 pub use lines::LinesProgram;
 
-/// A guest program. Each prints the same on every run and ends with the same status; what it checks is in its source.
+/// A self-checking program to migrate. Its output and exit status are the same on every run; its source says what it
+/// checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GuestProgram {
-    /// Counts and computes, statically linked; ends with status 7. Arguments: numbers, steps per number.
+    /// Counts and computes; statically linked; exits with status 7. Arguments: numbers, steps per number.
     Counter,
-    /// Five threads over all kinds of mutexes and condition variables. Argument: rounds.
+    /// Five threads that use all kinds of mutexes and condition variables. Argument: rounds.
     Threads,
-    /// EINTR, restarts, masks, stacks and children. Argument: rounds.
+    /// Tests EINTR, restarted calls, signal masks, alternate stacks and children. Argument: rounds.
     Signals,
-    /// No clock steps. Argument: seconds.
+    /// Checks that no clock jumps. Argument: seconds.
     Clocks,
-    /// fork, vfork, exec, wait. Argument: rounds.
+    /// Tests fork, vfork, exec and wait. Argument: rounds.
     Forks,
-    /// TCP, UDP and Unix sockets, epoll, eventfd, timerfd. Argument: rounds.
+    /// Tests TCP, UDP and Unix sockets, epoll, eventfd and timerfd. Argument: rounds.
     Sockets,
-    /// A handler with calls of its own. Argument: records.
+    /// Makes system calls from a signal handler. Argument: records.
     Handlers,
-    /// A Go program: goroutines, channels, timers, files, programs of its own. Argument: rounds.
+    /// A Go program that uses goroutines, channels, timers, files and subprocesses. Argument: rounds.
     Goroutines,
-    /// Every byte of its memory. Arguments: mebibytes, passes.
+    /// Verifies every byte of its memory. Arguments: mebibytes, passes.
     Memhash,
-    /// Numbered records to a file, a pipe and a connection. Arguments: the file, records.
+    /// Writes numbered records to a file, a pipe and a connection. Arguments: the file, records.
     Ledger,
-    /// Calls that wait for a time. Arguments: rounds, milliseconds that one may be late.
+    /// Tests system calls with timeouts. Arguments: rounds, allowed lateness in milliseconds.
     Timeouts,
-    /// Reads and writes of a megabyte that block half way. Argument: rounds.
+    /// Makes megabyte reads and writes that block halfway. Argument: rounds.
     Pieces,
-    /// Memory that is mapped, moved, dropped and forked all the time. Argument: seconds.
+    /// Continuously maps, moves, discards and forks memory. Argument: seconds.
     Churn,
-    /// Programs started by threads, and threads without end. Argument: rounds.
+    /// Executes programs from threads, and keeps creating threads. Argument: rounds.
     Execs,
-    /// Clocks read without pause, under signals. Argument: millions of readings of each.
+    /// Reads clocks continuously while receiving signals. Argument: millions of readings per clock.
     Readings,
-    /// Signals without end. Argument: how many.
+    /// Handles a continuous stream of signals. Argument: number of signals.
     Storm,
-    /// Four processes and the memory that they share. Argument: rounds.
+    /// Four processes that share memory. Argument: rounds.
     Sharing,
 }
 
 impl GuestProgram {
-    /// All of them.
+    /// All self-checking programs.
     pub const ALL: [GuestProgram; 17] = [
         GuestProgram::Counter,
         GuestProgram::Threads,
@@ -75,7 +76,7 @@ impl GuestProgram {
         GuestProgram::Sharing,
     ];
 
-    /// Its file name.
+    /// Returns the program's file name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -99,7 +100,7 @@ impl GuestProgram {
         }
     }
 
-    /// Its exit code when all was right.
+    /// Returns the program's exit code when all its checks pass.
     #[must_use]
     pub fn right_code(self) -> i32 {
         match self {
@@ -108,10 +109,10 @@ impl GuestProgram {
         }
     }
 
-    /// The program, compiled into `directory` if it is not built by cargo.
+    /// Returns the program's path, compiling it into `directory` unless cargo builds it.
     ///
     /// # Errors
-    /// [`ProgramError`].
+    /// Returns a [`ProgramError`] if the program cannot be compiled or found.
     pub fn build(self, directory: &Path) -> Result<PathBuf, ProgramError> {
         let name = self.name();
         let (program, sources) =
@@ -126,8 +127,8 @@ impl GuestProgram {
     }
 }
 
-/// nginx's configuration for the files of `/tmp` at port 8000, with these lines in its `http` block. All that it writes
-/// is in `/tmp`, so that any user can run it.
+/// Returns an nginx configuration that serves `/tmp` on TCP port 8000, with `http` inserted into its `http` block.
+/// nginx then writes only to `/tmp`, so any user can run it.
 #[must_use]
 pub fn nginx_configuration(http: &str) -> String {
     format!(
@@ -148,25 +149,25 @@ http {{
     )
 }
 
-/// A program that the benches run; it has no end of its own. What it measures is in its source.
+/// A program for the benchmarks, which runs until it is killed. Its source says what it measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BenchProgram {
     /// Computes on demand.
     Work,
-    /// Looks at the clock all the time, and dirties memory.
+    /// Reads the clock continuously and dirties memory.
     Ticks,
-    /// Makes calls on demand.
+    /// Makes system calls on demand.
     Calls,
-    /// Runs another program with its calls trapped.
+    /// Runs another program with its system calls trapped.
     Traps,
 }
 
 impl BenchProgram {
-    /// All of them.
+    /// All benchmark programs.
     pub const ALL: [BenchProgram; 4] =
         [BenchProgram::Work, BenchProgram::Ticks, BenchProgram::Calls, BenchProgram::Traps];
 
-    /// Its file name.
+    /// Returns the program's file name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -177,33 +178,34 @@ impl BenchProgram {
         }
     }
 
-    /// The program, compiled into `directory`.
+    /// Compiles the program into `directory` and returns its path.
     ///
     /// # Errors
-    /// [`ProgramError`].
+    /// Returns a [`ProgramError`] if compilation fails.
     pub fn build(self, directory: &Path) -> Result<PathBuf, ProgramError> {
         compile(self.name(), directory)
     }
 }
 
-/// A program that tries what no other does. What it tries is in its source.
+/// A program that exercises edge cases that ordinary programs avoid. Its source has the details.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostileProgram {
-    /// Makes every system call there is, in every way. Argument: a file with what is expected of each.
+    /// Makes every system call in every variant. Argument: a file with the expected result of each.
     Sweep,
-    /// Looks for the machine where its body is. Arguments: that node, the port that tells names, a process there.
+    /// Tries to detect the node where its body runs. Arguments: that node, the TCP port that reports node names, a
+    /// process on that node.
     Probes,
-    /// Uses AVX registers all the time.
+    /// Uses AVX registers continuously.
     Vectors,
-    /// Has as many threads, processes, mappings or bytes as it is told. Arguments: the kind, the amount.
+    /// Creates the given number of threads, processes, mappings or bytes. Arguments: the kind, the amount.
     Limits,
 }
 
 impl HostileProgram {
-    /// The program, compiled into `directory`.
+    /// Compiles the program into `directory` and returns its path.
     ///
     /// # Errors
-    /// [`ProgramError`].
+    /// Returns a [`ProgramError`] if compilation fails.
     pub fn build(self, directory: &Path) -> Result<PathBuf, ProgramError> {
         let name = match self {
             HostileProgram::Sweep => "sweep",
@@ -221,7 +223,7 @@ fn compile(name: &'static str, directory: &Path) -> Result<PathBuf, ProgramError
     succeed("gcc", name, &mut gcc("-pie", &program, &source)).map(|()| program)
 }
 
-/// Runs a compiler on the program of this name.
+/// Runs a compiler command for the program `name` and checks that it succeeds.
 fn succeed(compiler: &'static str, name: &'static str, command: &mut Command) -> Result<(), ProgramError> {
     match command.status().map_err(|source| ProgramError::Compiler { compiler, source })? {
         status if status.success() => Ok(()),
@@ -229,15 +231,15 @@ fn succeed(compiler: &'static str, name: &'static str, command: &mut Command) ->
     }
 }
 
-/// Why there is no program to run.
+/// An error while building or locating a test program.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "each text says it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum ProgramError {
     #[error("cannot run {compiler}; install the packages gcc, libc6-dev and golang-go")]
     Compiler { compiler: &'static str, source: io::Error },
-    #[error("{name} does not compile: {status}")]
+    #[error("compiling {name} failed: {status}")]
     Compile { name: &'static str, status: ExitStatus },
-    #[error("{name} does not work: {reason}")]
+    #[error("test program {name} failed: {reason}")]
     Run { name: &'static str, reason: String },
     #[error("cannot find the programs that cargo has built")]
     Place(#[from] LabError),

@@ -1,5 +1,5 @@
-//! What the scenarios of several test targets share. All of it panics where a test is to fail.
-#![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "for tests")]
+//! Helpers shared by several test targets. They panic when the test should fail.
+#![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "test helpers may panic")]
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
@@ -8,19 +8,19 @@ use std::{env, fs, thread};
 use crate::harness::Tests;
 use crate::lab::{Ground, Lab, kill};
 
-/// True if everything is asked for: `HOMING_FULL=1`.
+/// Returns whether the full test suite was requested with `HOMING_FULL=1`.
 #[must_use]
 pub fn is_full() -> bool {
     env::var_os(FULL_SWITCH).is_some()
 }
 
-/// A number of repetitions: few, or all.
+/// Returns `full` repetitions in the full test suite, otherwise `short`.
 #[must_use]
 pub fn times(short: usize, full: usize) -> usize {
     if is_full() { full } else { short }
 }
 
-/// What all threads of a process have computed; nothing once it has ended.
+/// Returns the CPU time of all threads of a process, or `None` once it has exited.
 #[must_use]
 pub fn processor_time(pid: u32) -> Option<Duration> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
@@ -31,26 +31,26 @@ pub fn processor_time(pid: u32) -> Option<Duration> {
     times.reduce(|sum, time| sum + time)
 }
 
-/// The priority of a process as nice(1) counts it; nothing once it has ended.
+/// Returns the nice value of a process, or `None` once it has exited.
 #[must_use]
 pub fn nice(pid: u32) -> Option<i64> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     text.rsplit(')').next()?.split_whitespace().nth(16)?.parse().ok()
 }
 
-/// Adds a test, which needs these programs of this machine, on namespaces, and in the full form in containers too.
+/// Adds a test that needs the programs `needs`. It runs on namespaces, and in the full suite also in containers.
 #[must_use]
 pub fn on_grounds(tests: Tests, needs: &[&str], name: &str, run: fn(Ground)) -> Tests {
     let tests = tests.on_with(needs, Ground::Namespaces, name, run);
     if is_full() { tests.on_with(needs, Ground::Containers, name, run) } else { tests }
 }
 
-/// Numbers that nobody can foresee, the same for the same seed.
+/// A seeded pseudorandom number generator for tests.
 #[derive(Clone, Debug)]
 pub struct Chance(u64);
 
 impl Chance {
-    /// With the seed that `HOMING_SEED` says, or another one each time; it is printed.
+    /// Creates a generator seeded from `HOMING_SEED`, or else from the PID, and prints the seed.
     #[must_use]
     pub fn new() -> Chance {
         let seed =
@@ -59,22 +59,22 @@ impl Chance {
         Chance(seed)
     }
 
-    /// Another one for somebody else.
+    /// Returns an independent generator, for example for another thread.
     #[must_use]
     pub fn split(&mut self) -> Chance {
         Chance(self.next())
     }
 
-    /// From 0 to 1.
-    #[allow(clippy::cast_precision_loss, reason = "no more than 53 bits")]
+    /// Returns a number in `0.0..1.0`.
+    #[allow(clippy::cast_precision_loss, reason = "the values have at most 53 bits")]
     pub fn part(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
-    /// From 0 to one less than this.
+    /// Returns a number in `0..limit`.
     ///
     /// # Panics
-    /// If there is no such number.
+    /// Panics if `limit` is 0.
     pub fn below(&mut self, limit: usize) -> usize {
         usize::try_from(self.next() >> 32).unwrap() % limit
     }
@@ -94,7 +94,7 @@ impl Default for Chance {
     }
 }
 
-/// A cluster of `count` nodes.
+/// Starts a cluster of `count` nodes.
 #[must_use]
 pub fn cluster(ground: Ground, count: u8) -> Lab {
     let lab = Lab::new(ground, count).unwrap();
@@ -102,7 +102,7 @@ pub fn cluster(ground: Ground, count: u8) -> Lab {
     lab
 }
 
-/// Moves process `pid` of `n1`; what `homing` said is in the panic if it could not.
+/// Migrates process `pid` of `n1`. On failure, prints the nodes' logs and panics with the error from `homing`.
 #[track_caller]
 pub fn migrate(lab: &Lab, pid: u32, to: &str) {
     if let Err(reason) = try_to_migrate(lab, pid, to) {
@@ -111,10 +111,10 @@ pub fn migrate(lab: &Lab, pid: u32, to: &str) {
     }
 }
 
-/// The same.
+/// Migrates process `pid` of `n1`.
 ///
 /// # Errors
-/// What `homing` said if it could not.
+/// Returns the exit code and error output of `homing move` if it fails.
 pub fn try_to_migrate(lab: &Lab, pid: u32, to: &str) -> Result<(), String> {
     let moved = lab.node(1).homing(&["move", &pid.to_string(), to]).unwrap();
     match moved.code {
@@ -123,7 +123,7 @@ pub fn try_to_migrate(lab: &Lab, pid: u32, to: &str) -> Result<(), String> {
     }
 }
 
-/// Where `n1` says that a process is, and in what state.
+/// Returns the node and state of a process, as `n1` reports them.
 #[must_use]
 pub fn place(lab: &Lab, pid: u32) -> Option<(String, String)> {
     let listed = lab.node(1).homing(&["ps", "--all", "--json"]).unwrap();
@@ -132,27 +132,27 @@ pub fn place(lab: &Lab, pid: u32) -> Option<(String, String)> {
     Some((process["at"].as_str()?.to_owned(), process["state"].as_str()?.to_owned()))
 }
 
-/// Kills the agents of these nodes, starts them again with these flags and variables, and waits for the cluster.
+/// Kills the agents of these nodes, restarts them with the given flags and environment, and waits for the cluster.
 #[track_caller]
 pub fn restart(lab: &Lab, nodes: RangeInclusive<usize>, flags: &[&str], env: &[(&str, &str)]) {
     for node in nodes.map(|number| lab.node(number)) {
         kill(node.agent_pid().unwrap());
-        wait_for("the end of the agent", || node.agent_pid().is_none());
+        wait_for("the agent to exit", || node.agent_pid().is_none());
         node.start_agent_with(flags, env).unwrap();
     }
     lab.wait_for_members().unwrap();
 }
 
-/// True if no node has a body or a guest warden.
+/// Returns whether no node has a body or a guest warden.
 #[must_use]
 pub fn nobody_is_away(lab: &Lab) -> bool {
     lab.nodes().iter().all(|node| node.bodies().unwrap().is_empty() && node.guest_wardens().is_empty())
 }
 
-/// What the programs of `n1`, which have all ended, came home for by themselves.
+/// Returns the reasons for which programs of `n1` came home by themselves. All programs must have exited.
 #[must_use]
 pub fn homecomings(lab: &Lab) -> Vec<String> {
-    wait_for("the last news of the wardens", || !lab.node(1).awaits_homecomings());
+    wait_for("the wardens' final reports", || !lab.node(1).awaits_homecomings());
     let events = lab.node(1).homing(&["events"]).unwrap().text();
     events
         .lines()
@@ -160,21 +160,21 @@ pub fn homecomings(lab: &Lab) -> Vec<String> {
         .collect()
 }
 
-/// Waits for a condition; `what` did not come if it does not.
+/// Polls a condition, and panics on timeout with a message that names `what`.
 #[track_caller]
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !condition() {
-        assert!(Instant::now() < deadline, "{what}: not within {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "timed out after {PATIENCE:?} waiting for: {what}");
         thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Nothing that is waited for takes so long on any machine.
+/// Timeout for every wait, generous enough for any machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Environment variable that repeats what a run did by chance.
+/// Environment variable that sets the random seed, to reproduce a run.
 const SEED: &str = "HOMING_SEED";
 
 const FULL_SWITCH: &str = "HOMING_FULL";

@@ -1,4 +1,4 @@
-//! Programs generated from seeds change their address space while they are migrated without a pause.
+//! Programs generated from seeds change their address space while they are migrated continuously.
 //!
 //! Each program checks its memory and its files against a model, and logs the result of every call. The log must equal that of
 //! a native run, which also shows that the model is right. `docs/contributing.md` lists the variables that select programs.
@@ -39,7 +39,7 @@ fn compare(ground: Ground) {
         }
         if let Some(failure) = failure {
             let (seed, unfinished) = (from + logs(&migrated).count(), migrated.rsplit(END).next().unwrap());
-            panic!("program {seed} {failure}\n{tally}\nits log so far:\n{unfinished}");
+            panic!("program {seed} {failure}\n{tally}\nprogram log so far:\n{unfinished}");
         }
         assert_eq!(logs(&migrated).count(), seeds.len());
         println!(
@@ -65,7 +65,7 @@ fn start(cluster: &Cluster, seeds: &Range<usize>, mode: &str) -> Running {
 
 fn run_natively(cluster: &Cluster, seeds: &Range<usize>) -> String {
     let finished = start(cluster, seeds, "native").finish(PATIENCE).unwrap();
-    assert_eq!(finished.code, 0, "natively: {}", String::from_utf8_lossy(&finished.errors));
+    assert_eq!(finished.code, 0, "native run failed: {}", String::from_utf8_lossy(&finished.errors));
     let output = String::from_utf8(finished.output).unwrap();
     assert_eq!(logs(&output).count(), seeds.len());
     let wrong = logs(&output).find(|log| log.contains(WRONG));
@@ -73,7 +73,8 @@ fn run_natively(cluster: &Cluster, seeds: &Range<usize>) -> String {
     output
 }
 
-/// Returns the output, and what went wrong if the process did not reach its end.
+/// Runs the programs under constant migration. Returns the output and, if the process did not finish, a description of
+/// the failure.
 fn run_migrating(cluster: &Cluster, seeds: &Range<usize>, tally: &mut Tally) -> (String, Option<String>) {
     let mut running = start(cluster, seeds, "migrating");
     let (mut output, mut progressed) = (Vec::new(), Instant::now());
@@ -92,11 +93,11 @@ fn run_migrating(cluster: &Cluster, seeds: &Range<usize>, tally: &mut Tally) -> 
     let finished = running.finish(PATIENCE).unwrap();
     let errors = String::from_utf8_lossy(&finished.errors);
     let failure = (finished.code != 0)
-        .then(|| format!("ended with {}: {errors}\n{}", finished.code, cluster.diagnosis()));
+        .then(|| format!("exited with {}: {errors}\n{}", finished.code, cluster.diagnosis()));
     (String::from_utf8_lossy(&finished.output).into_owned(), failure)
 }
 
-/// The logs of the programs that have ended.
+/// Splits `output` into the logs of the programs that have finished.
 fn logs(output: &str) -> impl Iterator<Item = &str> {
     output.split_inclusive(END).filter(|log| log.ends_with(END))
 }
@@ -114,18 +115,18 @@ fn report(seed: usize, native: &str, migrated: &str) {
 
 const PROGRAM: &str = "/tmp/address_space";
 
-/// The last line of a program's log, and the mark of a line that reports a difference from the model.
+/// The last line of a program's log, and the marker of a line that reports a mismatch with the model.
 const END: &str = "end\n";
 const WRONG: &str = "WRONG";
 
-/// Mostly between guests, since programs wait while they are at home.
+/// Migration targets in order. Most moves are between guests, because the programs pause while they are at home.
 const ROUTE: [&str; 5] = ["n2", "n3", "n2", "n3", "home"];
 
 const SHORT_COUNT: usize = 40;
 const FULL_COUNT: usize = 5000;
 
-/// Programs that one process runs, one after the other.
+/// Number of programs that one process runs in sequence.
 const BATCH: usize = 100;
 
-/// No further batch is started after so many programs have differed.
+/// No new batch is started once this many programs have differed from their native runs.
 const DIFFERENCES_MAX: usize = 10;

@@ -1,4 +1,4 @@
-//! The check itself: it passes what is right and names what is wrong.
+//! Tests of `check` itself: it passes correct runs and reports what is wrong with the others.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::process::ExitCode;
@@ -12,12 +12,12 @@ use tempfile::TempDir;
 
 fn main() -> ExitCode {
     Tests::new()
-        .on_each_ground("guest_programs_pass_when_left_alone", guest_programs_pass_when_left_alone)
-        .on_namespaces("a_difference_is_found", a_difference_is_found)
-        .on_namespaces("a_wrong_code_is_found", a_wrong_code_is_found)
-        .on_namespaces("a_failed_move_is_found", a_failed_move_is_found)
-        .on_namespaces("a_hanging_program_is_found", a_hanging_program_is_found)
-        .on_namespaces("a_program_at_home_is_not_away", a_program_at_home_is_not_away)
+        .on_each_ground("guest_programs_pass_without_migration", guest_programs_pass_when_left_alone)
+        .on_namespaces("detects_different_output", a_difference_is_found)
+        .on_namespaces("detects_a_wrong_exit_code", a_wrong_code_is_found)
+        .on_namespaces("detects_a_failed_migration", a_failed_move_is_found)
+        .on_namespaces("detects_a_hanging_program", a_hanging_program_is_found)
+        .on_namespaces("a_program_at_home_is_not_reported_as_away", a_program_at_home_is_not_away)
         .run()
 }
 
@@ -56,14 +56,14 @@ fn a_wrong_code_is_found() {
     let error = check(&lab, &shell("echo why >&2; echo what; exit 3"), left_alone(0)).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "the native run ended with 3, not 0; its errors: why; its last output: what"
+        "the native run exited with 3, expected 0; stderr: why; last line of output: what"
     );
     let second_run = "test -e /tmp/ran && exit 4; touch /tmp/ran";
     let error = check(&lab, &shell(second_run), left_alone(0)).unwrap_err();
     assert!(matches!(error, CheckError::Code { run: "moved", code: 4, .. }), "{error}");
 }
 
-/// No agent runs here, so that no move can succeed.
+/// No agent runs in this test, so every migration fails.
 fn a_failed_move_is_found() {
     let lab = Lab::new(Ground::Namespaces, 2).unwrap();
     let scenario = shell("exec sleep 5").along(&[Stop::Node(2), Stop::Home], 1);
@@ -83,10 +83,11 @@ fn a_hanging_program_is_found() {
     let lab = Lab::new(Ground::Namespaces, 1).unwrap();
     let scenario = Scenario { patience: Duration::from_millis(300), ..shell("exec sleep 1000") };
     let error = check(&lab, &scenario, left_alone(0)).unwrap_err();
-    assert!(matches!(error, CheckError::Lab(LabError::Late { what: "ended", .. })), "{error}");
+    assert!(matches!(error, CheckError::Lab(LabError::Late { what: "exited", .. })), "{error}");
 }
 
-/// Neither one that is nowhere else, nor one with a namesake in an inner pid namespace at the guest.
+/// `Stay::prove` fails for a program at home, even if the guest has a process with the same PID in a nested PID
+/// namespace.
 fn a_program_at_home_is_not_away() {
     let lab = Lab::new(Ground::Namespaces, 2).unwrap();
     let spin = |node: usize, args: &[&str]| {

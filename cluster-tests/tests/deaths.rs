@@ -1,4 +1,5 @@
-//! Wardens that are killed while a family is away: it ends at once, with a status that says so, and nothing stays.
+//! If a warden is killed while its family is away, the family exits promptly with a distinctive status and leaves
+//! nothing behind.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::process::ExitCode;
@@ -10,8 +11,8 @@ use cluster_tests::lab::{Ground, Lab, LabNode, Program, Running, User};
 
 fn main() -> ExitCode {
     Tests::new()
-        .on_each_ground("a_killed_guest_warden_ends_the_job_with_75", a_killed_guest_warden)
-        .on_each_ground("a_killed_home_warden_leaves_nothing_at_the_guest", a_killed_home_warden)
+        .on_each_ground("killing_the_guest_warden_terminates_the_job_with_exit_code_75", a_killed_guest_warden)
+        .on_each_ground("killing_the_home_warden_leaves_nothing_at_the_guest", a_killed_home_warden)
         .run()
 }
 
@@ -21,13 +22,13 @@ fn a_killed_guest_warden(ground: Ground) {
     let killed = Instant::now();
     kill_wardens(lab.node(2), "guest");
     let finished = away.finish(PATIENCE).unwrap();
-    println!("the job ended after {:?}", killed.elapsed());
+    println!("the job exited after {:?}", killed.elapsed());
     assert_eq!(finished.code, 75, "{}", lab.node(1).logs());
-    assert!(lab.node(2).bodies().unwrap().is_empty(), "no body is left");
+    assert!(lab.node(2).bodies().unwrap().is_empty(), "no body should remain at the guest");
     let events = homing(lab.node(1), &["events"]);
     assert!(
         events.contains("its guest warden at n2 is gone") && events.contains("75"),
-        "the reason is told: {events}"
+        "the event log should give the reason: {events}"
     );
 }
 
@@ -41,7 +42,7 @@ fn a_killed_home_warden(ground: Ground) {
         assert!(killed.elapsed() < PATIENCE, "{}", lab.node(2).logs());
         thread::sleep(Duration::from_millis(20));
     }
-    println!("nothing was left after {:?}", killed.elapsed());
+    println!("the guest was cleaned up after {:?}", killed.elapsed());
 }
 
 fn sleeper_at_n2(lab: &Lab) -> Running {
@@ -59,11 +60,11 @@ fn homing(node: &LabNode, args: &[&str]) -> String {
 }
 
 fn kill_wardens(node: &LabNode, side: &str) {
-    assert_eq!(wardens(node, side, "kill -9 $pid; echo").lines().count(), 1, "one warden was there");
+    assert_eq!(wardens(node, side, "kill -9 $pid; echo").lines().count(), 1, "expected exactly one warden");
 }
 
-/// Runs a command for each warden of this side at the node. The init of a family has the same command line and a second
-/// pid, in its own namespace.
+/// Runs `command` for each home or guest warden (`side`) at the node. Skips a family's init process, which has the same
+/// command line but a second PID in its own namespace.
 fn wardens(node: &LabNode, side: &str, command: &str) -> String {
     let script = format!(
         "for task in /proc/[0-9]*; do pid=${{task#/proc/}}
@@ -76,8 +77,8 @@ fn wardens(node: &LabNode, side: &str, command: &str) -> String {
     node.exec(&listing).unwrap().finish(PATIENCE).unwrap().text()
 }
 
-/// Five times the goal of one second.
+/// Five times the target of one second.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// As a shell says it: 128 and SIGKILL.
+/// Exit status that a shell reports for SIGKILL: 128 + 9.
 const KILLED: i32 = 137;

@@ -1,4 +1,5 @@
-//! Nodes as `homing dev` makes them: this machine's files, everything else apart, this machine as a neighbour.
+//! Tests of the nodes that `homing dev` creates. They share this machine's files, are otherwise isolated, and reach
+//! this machine over their network.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::fs;
@@ -19,7 +20,7 @@ use tempfile::TempDir;
 fn main() -> ExitCode {
     Tests::new()
         .on_namespaces("a_node_runs_its_command", a_node_runs_its_command)
-        .on_namespaces("a_node_that_cannot_be_made_says_why", a_node_that_cannot_be_made_says_why)
+        .on_namespaces("a_node_that_fails_to_start_reports_the_reason", a_node_that_cannot_be_made_says_why)
         .on_namespaces("networks_do_not_meet", networks_do_not_meet)
         .run()
 }
@@ -66,7 +67,7 @@ fn a_node_that_cannot_be_made_says_why() {
     let command = CommandSpec { args, env: Vec::new(), log: "/dev/null".into() };
     let spec = NodeSpec { command: Some(command), ..plain(&uplink) };
     let Err(NodeError::Failed { reason }) = Node::start(&homing, &spec, &switch) else {
-        panic!("it started")
+        panic!("the node should fail to start")
     };
     assert!(reason.starts_with("cannot start /no/such/program: No such file"), "{reason}");
 
@@ -74,7 +75,7 @@ fn a_node_that_cannot_be_made_says_why() {
     assert!(matches!(error, NodeError::Ended), "{error}");
 }
 
-/// Two networks at a time have different addresses, and an address of one is none of the other's.
+/// Two networks that exist at the same time get different interfaces and addresses.
 fn networks_do_not_meet() {
     let (first, second) = (Switch::new().unwrap(), Switch::new().unwrap());
     let (mine, other) = (Uplink::new(&first).unwrap(), Uplink::new(&second).unwrap());
@@ -83,7 +84,7 @@ fn networks_do_not_meet() {
     let taken = [mine.address(1).ip, other.address(1).ip];
     drop((mine, first));
     let again = Uplink::new(&second).unwrap();
-    assert_eq!(again.address(1).ip, taken[0], "what was given back can be taken again");
+    assert_eq!(again.address(1).ip, taken[0], "a released address should be reusable");
 }
 
 fn plain(uplink: &Uplink) -> NodeSpec {

@@ -1,5 +1,5 @@
-//! The policy and the gossip among simulated nodes: the goals of the policy, smaller here than by the command
-//! `farm`, and in full length with `HOMING_FULL=1`.
+//! Checks the balancing policy and gossip against their goals on simulated nodes. The runs are shorter than those of
+//! the `farm` command unless `HOMING_FULL=1` is set.
 
 use cluster_tests::farm::{Options, Policy, Scenario, Summary, gossip, run};
 
@@ -7,13 +7,13 @@ fn full() -> bool {
     std::env::var_os("HOMING_FULL").is_some_and(|value| value == "1")
 }
 
-/// The reference workload of 256 nodes, or the first `short_s` of it, to save time.
+/// Returns the reference workload of 256 nodes, cut to its first `short_s` seconds unless this is a full run.
 fn reference(short_s: f64) -> Scenario {
     let whole = Scenario::reference(256, 0.7, 1);
     Scenario { window_s: if full() { whole.window_s } else { short_s }, ..whole }
 }
 
-/// Runs of a workload: three seeds, or one.
+/// Simulates `scenario` under each policy, with three seeds in a full run and one otherwise.
 fn compare(policies: &[Policy], scenario: Scenario) -> Vec<Summary> {
     let seeds = if full() { 1..4 } else { 1..2 };
     let scenarios = seeds.map(|seed| Scenario { seed, ..scenario }).collect();
@@ -35,9 +35,9 @@ fn i16_the_goals_hold_among_256_nodes() {
     let policies =
         [Policy::Ideal, Policy::Homing, Policy::HomingProfile, Policy::StretchPlacement, Policy::EPvm];
     let all = compare(&policies, reference(250.0));
-    let [ideal, homing, profile, placement, e_pvm] = &all[..] else { panic!("all ran") };
+    let [ideal, homing, profile, placement, e_pvm] = &all[..] else { panic!("expected one summary per policy") };
     let ratio = |one: &Summary, other: &Summary| one.mean_slowdown / other.mean_slowdown;
-    // The simulator is honest: the others fare no worse in it than they should.
+    // Sanity check: the simulator does not make the baseline policies look worse than they should.
     if full() {
         assert!((1.15..=1.27).contains(&ideal.mean_slowdown));
         assert!((1.64..=1.82).contains(&placement.mean_slowdown));
@@ -50,7 +50,7 @@ fn i16_the_goals_hold_among_256_nodes() {
     assert!(ratio(homing, e_pvm) <= G2_COST, "{}", ratio(homing, e_pvm));
     assert!(homing.migrations_per_job <= 0.25);
     for one in [homing, profile] {
-        assert_eq!((one.returns, one.hasty), (0, 0), "I1 and I2 of {}", one.policy);
+        assert_eq!((one.returns, one.hasty), (0, 0), "{} moved jobs back or moved them again too soon", one.policy);
     }
     assert!(homing.overcommit <= G4_OVERCOMMIT, "{}", homing.overcommit);
 }
@@ -58,9 +58,9 @@ fn i16_the_goals_hold_among_256_nodes() {
 #[test]
 fn i16_jobs_without_ties_fare_as_on_one_machine() {
     let all = compare(&[Policy::Ideal, Policy::Homing], Scenario { ties: false, ..reference(250.0) });
-    let [ideal, homing] = &all[..] else { panic!("both ran") };
+    let [ideal, homing] = &all[..] else { panic!("expected one summary per policy") };
     let (mean, long) = (homing.mean_slowdown / ideal.mean_slowdown, homing.mean_long / ideal.mean_long);
-    assert!(mean <= G3_MEAN && long <= G3_LONG, "{mean}, long ones {long}");
+    assert!(mean <= G3_MEAN && long <= G3_LONG, "slowdown relative to the ideal: {mean} for all jobs, {long} for long jobs");
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn i16_old_news_makes_no_difference() {
         all[0].mean_slowdown
     };
     let (fresh, stale) = (mean(1.0), mean(8.0));
-    assert!(stale <= G5 * fresh, "{stale} and {fresh}");
+    assert!(stale <= G5 * fresh, "mean slowdown is {stale} with stale gossip and {fresh} with fresh gossip");
 }
 
 #[test]
@@ -105,29 +105,29 @@ fn gossip_is_as_fresh_among_many_nodes_as_among_few() {
     assert!(sent.iter().all(|bytes| (bytes / sent[0] - 1.0).abs() < 0.03), "{sent:?}");
 }
 
-/// Mean slowdown by the ideal's.
+/// Maximum mean slowdown relative to the ideal policy.
 const G1: f64 = 1.20;
 
-/// The same with profiles.
+/// Maximum mean slowdown relative to the ideal policy when job profiles are used.
 const G1_PROFILE: f64 = 1.10;
 
-/// Mean slowdown by that of this policy's placement without moves.
+/// Maximum mean slowdown relative to homing's initial placement without migration.
 const G2_MEAN: f64 = 0.85;
 
-/// Mean slowdown by that of placement by opportunity cost.
+/// Maximum mean slowdown relative to placement by opportunity cost.
 const G2_COST: f64 = 0.75;
 
-/// Mean slowdown of jobs that neither call home nor talk to each other, by the ideal's.
+/// Maximum mean slowdown, relative to the ideal policy, of jobs that neither call home nor communicate.
 const G3_MEAN: f64 = 1.00;
 
-/// The same for those of 10 s and more.
+/// The same limit for independent jobs of 10 s or more.
 const G3_LONG: f64 = 1.04;
 
-/// Part of the nodes' time in which memory was overcommitted.
+/// Maximum fraction of node time during which memory is overcommitted.
 const G4_OVERCOMMIT: f64 = 0.005;
 
-/// Mean slowdown when nodes gossip every 8 s, by that when they do every second.
+/// Maximum mean slowdown with gossip every 8 s, relative to gossip every second.
 const G5: f64 = 1.03;
 
-/// Until all jobs of a burst have ended, by the least that any schedule takes.
+/// Maximum makespan of a burst of jobs, relative to the lower bound for any schedule.
 const G6: f64 = 1.25;

@@ -1,4 +1,4 @@
-//! The ground itself: nodes are apart, can talk, and leave nothing behind.
+//! Tests of the lab backends: nodes are isolated, can reach each other, and leave nothing behind.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::env;
@@ -17,14 +17,14 @@ fn main() -> ExitCode {
         return hold_a_lab();
     }
     Tests::new()
-        .on_each_ground("nodes_are_apart", nodes_are_apart)
-        .on_each_ground("nodes_talk_to_each_other", nodes_talk_to_each_other)
-        .on_each_ground("programs_run_as_asked", programs_run_as_asked)
-        .on_each_ground("nothing_is_left", nothing_is_left)
-        .on_each_ground("nodes_become_a_cluster", nodes_become_a_cluster)
-        .on_namespaces("clocks_are_ahead", clocks_are_ahead)
-        .on_namespaces("nothing_is_left_after_a_panic", nothing_is_left_after_a_panic)
-        .on_namespaces("nothing_runs_after_a_kill", nothing_runs_after_a_kill)
+        .on_each_ground("nodes_are_isolated", nodes_are_apart)
+        .on_each_ground("nodes_reach_each_other", nodes_talk_to_each_other)
+        .on_each_ground("programs_run_with_the_requested_user_and_environment", programs_run_as_asked)
+        .on_each_ground("a_dropped_lab_leaves_nothing_behind", nothing_is_left)
+        .on_each_ground("nodes_form_a_cluster", nodes_become_a_cluster)
+        .on_namespaces("each_node_has_its_own_clock_offset", clocks_are_ahead)
+        .on_namespaces("a_panicking_test_leaves_nothing_behind", nothing_is_left_after_a_panic)
+        .on_namespaces("a_killed_test_leaves_no_processes", nothing_runs_after_a_kill)
         .run()
 }
 
@@ -32,7 +32,7 @@ fn nodes_are_apart(ground: Ground) {
     let lab = Lab::new(ground, 2).unwrap();
     lab.node(1).write_file("/tmp/only-here", b"data of n1").unwrap();
     assert_eq!(output(lab.node(1), "cat /tmp/only-here"), "data of n1");
-    assert!(!Path::new("/tmp/only-here").exists(), "a node's files are its own");
+    assert!(!Path::new("/tmp/only-here").exists(), "a node's files should not be visible on the host");
     assert_eq!(output(lab.node(2), "cat /tmp/only-here || echo none"), "none");
     for (node, other) in [(lab.node(1), "n2"), (lab.node(2), "n1")] {
         let name = node.name();
@@ -43,9 +43,9 @@ fn nodes_are_apart(ground: Ground) {
         let ask = format!(
             "perl -MIO::Socket::INET -e 'print IO::Socket::INET->new(\"127.0.0.1:{NAME_PORT}\")->getline'"
         );
-        assert_eq!(output(node, &ask), name, "whoever asks 127.0.0.1 learns at which node he is");
+        assert_eq!(output(node, &ask), name, "127.0.0.1 should reach the node itself");
         let others = output(node, "ls /proc | grep -c '^[0-9]'").parse::<u32>().unwrap();
-        assert!(others < 8, "{name} sees its own processes only, not {others}");
+        assert!(others < 8, "{name} should see only its own processes, but sees {others}");
         assert_eq!(output(node, &format!("getent passwd marker-{other} || echo unknown")), "unknown");
     }
 }
@@ -65,7 +65,7 @@ fn nodes_talk_to_each_other(ground: Ground) {
         assert_eq!(finished.text(), "echo hello", "n{from} to n{to}");
         assert_eq!(running.finish(PATIENCE).unwrap().code, 0);
     }
-    // This machine is a neighbour, but nobody's 127.0.0.1.
+    // The host can reach a node's address, but not services bound to the node's 127.0.0.1.
     let refused =
         TcpStream::connect_timeout(&(lab.node(1).address(), NAME_PORT).into(), PATIENCE).unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
@@ -89,14 +89,14 @@ fn programs_run_as_asked(ground: Ground) {
     assert_eq!(
         output(node, &format!("cat /proc/{}/comm", cat.pid())),
         "cat",
-        "the pid is the one at the node"
+        "`pid` should be the PID in the node's namespace"
     );
     let mut comm = String::new();
     let path = format!("/proc/{}/comm", cat.outer_pid());
     std::fs::File::open(path).unwrap().read_to_string(&mut comm).unwrap();
-    assert_eq!(comm, "cat\n", "the outer pid is the one here");
+    assert_eq!(comm, "cat\n", "`outer_pid` should be the PID on the host");
     assert!(usage(cat.outer_pid()).unwrap().resident_kib > 0);
-    assert_eq!(node.bodies().unwrap(), [0; 0], "there is no family here");
+    assert_eq!(node.bodies().unwrap(), [0; 0], "the node should have no bodies");
     cat.feed(vec![b'x'; 1 << 20], Duration::ZERO);
     assert_eq!(cat.finish(PATIENCE).unwrap().output.len(), 1 << 20);
 }
@@ -112,7 +112,7 @@ fn nodes_become_a_cluster(ground: Ground) {
     kill(agent);
     let deadline = Instant::now() + PATIENCE;
     while lab.node(2).agent_pid().is_some() {
-        assert!(Instant::now() < deadline, "agent {agent} still runs");
+        assert!(Instant::now() < deadline, "agent {agent} is still running");
         std::thread::yield_now();
     }
     lab.node(2).start_agent().unwrap();
@@ -121,7 +121,7 @@ fn nodes_become_a_cluster(ground: Ground) {
 fn nothing_is_left(ground: Ground) {
     let lab = Lab::new(ground, 2).unwrap();
     let traces = lab.traces().unwrap();
-    // In a session of its own and without any pipe to it: only the end of its namespace ends it.
+    // The orphan has its own session and no pipe to the test, so only destroying its PID namespace kills it.
     let orphan = Program::new("sh").args(&["-c", "setsid sleep 1000 </dev/null >/dev/null 2>&1 & echo left"]);
     assert_eq!(lab.node(1).exec(&orphan).unwrap().finish(PATIENCE).unwrap().text(), "left");
     let found = traces.found();
@@ -138,13 +138,13 @@ fn nothing_is_left_after_a_panic() {
     let result = panic::catch_unwind(move || {
         let lab = Lab::new(Ground::Namespaces, 1).unwrap();
         sender.send(lab.traces().unwrap()).unwrap();
-        panic!("as a failing test does");
+        panic!("deliberate panic to simulate a failing test");
     });
     assert!(result.is_err());
     assert_eq!(traces.recv().unwrap().left_after(PATIENCE), [""; 0]);
 }
 
-/// What a test process that is killed leaves is an empty directory.
+/// A killed test process leaves only an empty directory.
 fn nothing_runs_after_a_kill() {
     let mut holder = Command::new(env::current_exe().unwrap());
     let mut holder = holder.env(HOLD, "1").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -157,17 +157,17 @@ fn nothing_runs_after_a_kill() {
     let is_directory = |trace: &String| trace.starts_with("directory");
     let deadline = Instant::now() + PATIENCE;
     while !traces.found().iter().all(is_directory) {
-        assert!(Instant::now() < deadline, "left: {:?}", traces.found());
+        assert!(Instant::now() < deadline, "leftovers: {:?}", traces.found());
         std::thread::yield_now();
     }
     std::fs::remove_dir_all(traces.directory()).unwrap();
 }
 
-/// Another process's part of [`nothing_runs_after_a_kill`]: to be killed while it holds a lab.
+/// Child process of [`a_killed_test_leaves_no_processes`]: creates a lab and waits to be killed.
 fn hold_a_lab() -> ExitCode {
     let lab = Lab::new(Ground::Namespaces, 2).unwrap();
     println!("{}", serde_json::to_string(&lab.traces().unwrap()).unwrap());
-    // Ends by itself if the test does before the kill.
+    // Exit if the test ends without killing this process.
     std::io::stdin().read_to_end(&mut Vec::new()).unwrap();
     ExitCode::FAILURE
 }

@@ -1,4 +1,4 @@
-//! What the manual says of the code is what the code says.
+//! Checks that the manual matches the code.
 
 use std::fs;
 use std::path::Path;
@@ -17,7 +17,7 @@ const LIMITS: [&str; 2] = [include_str!("../../docs/cluster.md"), include_str!("
 #[test]
 fn the_table_of_system_calls_is_the_generated_one() {
     let table = coverage::markdown();
-    assert!(CALLS.contains(&table), "replace the table of system calls in docs/what-moves.md by:\n{table}");
+    assert!(CALLS.contains(&table), "replace the table of system calls in docs/what-moves.md with:\n{table}");
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn the_limits_are_those_of_the_code() {
     ] {
         assert!(
             LIMITS.iter().any(|page| page.contains(&row)),
-            "neither docs/cluster.md nor jobs.md has: {row}"
+            "neither docs/cluster.md nor docs/jobs.md contains: {row}"
         );
     }
 }
@@ -62,7 +62,7 @@ fn every_link_leads_somewhere() {
         let links = text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
         for link in links.filter(|link| !link.is_empty() && !link.contains("://")) {
             let target = page.parent().unwrap().join(link);
-            assert!(target.exists(), "{}: {link}", page.display());
+            assert!(target.exists(), "broken link in {}: {link}", page.display());
         }
     }
 }

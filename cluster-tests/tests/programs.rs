@@ -1,4 +1,4 @@
-//! The guest programs run natively to the right result: what a moved run is compared with.
+//! Checks that the test programs give correct results natively, since migrated runs are compared with those.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::fs;
@@ -16,12 +16,13 @@ fn main() -> ExitCode {
         tests.plain(&format!("native::{}", program.file()), move || writes_the_same_lines(program))
     });
     tests
-        .plain("memhash_refuses_nonsense", memhash_refuses_nonsense)
+        .plain("memhash_rejects_an_invalid_argument", memhash_refuses_nonsense)
         .plain("ledger_refuses_an_existing_file", ledger_refuses_an_existing_file)
         .run()
 }
 
-/// Twice, at the default length and with the same output: what varies could not be compared.
+/// Runs the program twice at its default length. The output must be identical, or it could not be compared with a
+/// migrated run.
 fn runs_right_natively(program: GuestProgram) {
     let directory = TempDir::new().unwrap();
     let path = program.build(directory.path()).unwrap();
@@ -42,7 +43,7 @@ fn runs_right_natively(program: GuestProgram) {
     assert!(!file.exists());
 }
 
-/// However many it is asked for.
+/// Checks that a shorter run's output is a prefix of a longer run's.
 fn writes_the_same_lines(program: LinesProgram) {
     let directory = TempDir::new().unwrap();
     let path = program.build(directory.path()).unwrap();

@@ -1,25 +1,26 @@
-//! The simulator in many runs, and its own proof: planted bugs are found, and a seed replays what it found.
+//! Runs the simulator on many seeds, and tests the simulator itself: it finds planted bugs, and a seed reproduces its
+//! run.
 //!
-//! `HOMING_SEED=1234 cargo nextest run -p cluster-tests --test simulator replay` runs one seed alone, with
-//! `HOMING_BUG=NobodyIsFenced` for a planted bug. `HOMING_FULL=1` makes a million runs.
+//! `HOMING_SEED=1234 cargo nextest run -p cluster-tests --test simulator replay` runs a single seed; add
+//! `HOMING_BUG=NobodyIsFenced` to plant a bug. `HOMING_FULL=1` runs a million seeds.
 
 use std::panic::resume_unwind;
 use std::thread;
 
 use cluster_tests::simulator::{Bug, Outcome, Point, mode, run};
 
-/// In as many runs as a change must pass, or in all.
+/// Returns `full` if `HOMING_FULL` is set, and `short` otherwise.
 fn seeds(few: u64, all: u64) -> u64 {
     if std::env::var_os("HOMING_FULL").is_some() { all } else { few }
 }
 
-/// The line with which a run is made again.
+/// Returns the command that reproduces a run.
 fn line(seed: u64, bug: Option<Bug>) -> String {
     let bug = bug.map_or(String::new(), |bug| format!("HOMING_BUG={bug:?} "));
     format!("HOMING_SEED={seed} {bug}cargo nextest run -p cluster-tests --test simulator replay --no-capture")
 }
 
-/// What came of many runs.
+/// Counters summed over many runs.
 #[derive(Default)]
 struct Sum {
     events: u64,
@@ -40,7 +41,7 @@ impl Sum {
     }
 }
 
-/// Does each piece of work on one of the processors.
+/// Calls `work(index, count)` on one thread per CPU and collects the results.
 fn on_all_processors<T: Send>(work: impl Fn(usize, usize) -> T + Sync) -> Vec<T> {
     let count = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {
@@ -70,11 +71,11 @@ fn nothing_goes_wrong() {
     let Sum { events, calls, moves, tasks, hits } = sum;
     let took = began.elapsed();
     println!(
-        "{all} seeds, {events} events, {calls} calls, {moves} moves, {tasks} tasks of jobs in {took:.1?}"
+        "{all} seeds, {events} events, {calls} calls, {moves} migrations, {tasks} job tasks in {took:.1?}"
     );
-    println!("points hit: {hits:?}");
-    assert!(hits.iter().all(|hits| *hits > 0), "a point that is never hit proves nothing: {hits:?}");
-    assert!(tasks > 0, "no job was begun");
+    println!("coverage points hit: {hits:?}");
+    assert!(hits.iter().all(|hits| *hits > 0), "a coverage point was never hit: {hits:?}");
+    assert!(tasks > 0, "no job was started");
 }
 
 #[test]
@@ -96,15 +97,15 @@ fn planted_bugs_are_found() {
         missed
     });
     let missed = missed.concat();
-    println!("missed in {most} seeds: {missed:?}");
+    println!("bugs not found in {most} seeds: {missed:?}");
     assert_eq!(missed, []);
 }
 
 #[test]
 fn a_seed_replays_what_it_found() {
     let found = (0..BUG_SEEDS_FEW).find(|seed| run(*seed, Some(Bug::SourceRunsOn)).wrong.is_some());
-    let found = (found.expect("it is found"), Some(Bug::SourceRunsOn));
-    // The last two have a cluster.
+    let found = (found.expect("the planted bug should be found"), Some(Bug::SourceRunsOn));
+    // The last two seeds also simulate a Raft cluster.
     for (seed, bug) in [found, (1, None), (2, None), (62, None), (63, None)] {
         let sum = |outcome: Outcome| (outcome.hash, outcome.events, outcome.wrong);
         let first = run(seed, bug);
@@ -126,16 +127,16 @@ fn replay() {
     assert_eq!(outcome.wrong, None, "{}", line(seed, bug));
 }
 
-/// Runs that a change must pass.
+/// Number of seeds in a default run.
 const SEEDS_FEW: u64 = 10_000;
 
-/// With `HOMING_FULL=1`.
+/// Number of seeds with `HOMING_FULL=1`.
 const SEEDS_ALL: u64 = 1_000_000;
 
-/// In which a planted bug must be found.
+/// Number of seeds within which a planted bug must be found.
 const BUG_SEEDS_FEW: u64 = 1_000;
 
-/// Found in many more only.
+/// Planted bugs that need many more seeds, so only a full run searches for them.
 const SELDOM: [Bug; 6] = [
     Bug::NobodyIsFenced,
     Bug::TakenBackAfterCalls,
@@ -145,5 +146,5 @@ const SELDOM: [Bug; 6] = [
     Bug::DiscardBeforeRuns,
 ];
 
-/// As above, with `HOMING_FULL=1`.
+/// Number of seeds within which a planted bug must be found with `HOMING_FULL=1`.
 const BUG_SEEDS_ALL: u64 = 100_000;

@@ -1,8 +1,8 @@
-//! Real multi-process work gives the same output as natively, and does not hang, while random processes of it are migrated
-//! without a pause.
+//! Real multi-process workloads give the same output as natively, and do not hang, while randomly chosen processes are
+//! migrated continuously.
 //!
-//! The workloads are the scripts in `programs/soak`. All of them run at once, each again and again, which also loads the machine.
-//! `docs/contributing.md` lists the variables that select workloads and the duration.
+//! The workloads are the scripts in `programs/soak`. They all run concurrently and repeatedly, which also loads the
+//! machine. `docs/contributing.md` lists the variables that select workloads and the duration.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::path::Path;
@@ -42,10 +42,10 @@ fn soak(ground: Ground) {
             });
         }
     });
-    wait_for("the end of all bodies and guest wardens", || nobody_is_away(&cluster.lab));
+    wait_for("all bodies and guest wardens to exit", || nobody_is_away(&cluster.lab));
 }
 
-/// Lets the other workloads stop when one has failed.
+/// Sets a flag on panic, so that the other workloads stop when one fails.
 struct SetOnPanic<'a>(&'a AtomicBool);
 
 impl Drop for SetOnPanic<'_> {
@@ -68,14 +68,14 @@ impl<'a> Workload<'a> {
         home.install(&source, &format!("/tmp/{name}.sh")).unwrap();
         let [_, native] = ["prepare", "run"].map(|function| {
             let finished = start(home, name, function).finish(SILENCE_MAX).unwrap();
-            assert_eq!(finished.code, 0, "{name}, natively: {}", describe(&finished));
+            assert_eq!(finished.code, 0, "the native run of {name} failed: {}", describe(&finished));
             finished
         });
-        assert!(!native.output.is_empty(), "{name} prints nothing");
+        assert!(!native.output.is_empty(), "the native run of {name} printed nothing");
         Workload { cluster, name, native }
     }
 
-    /// Runs the workload again and again, and migrates its processes, as long as `continues` holds.
+    /// Runs the workload repeatedly and migrates its processes while `continues` returns true.
     fn repeat(&self, mut chance: Chance, continues: impl Fn() -> bool) {
         let (mut tally, mut rounds) = (Tally::default(), 0);
         while continues() {
@@ -131,7 +131,7 @@ fn directory(name: &str) -> String {
     format!("{}/{name}", User::Worker.home())
 }
 
-/// The PIDs at `home` of the processes that work in a workload's directory.
+/// Returns the PIDs at `home` of the processes whose working directory is in the workload's directory.
 fn processes(home: &LabNode, name: &str) -> Vec<u32> {
     let directory = directory(name);
     let entries = fs::read_dir(format!("/proc/{}/root/proc", home.init_pid())).unwrap().flatten();
@@ -151,6 +151,6 @@ const NODES: [&str; 3] = ["home", "n2", "n3"];
 const SHORT_SECONDS: usize = 60;
 const FULL_SECONDS: usize = 30 * 60;
 
-/// A workload that prints nothing for so long hangs. Natively each prints several times a second.
+/// A workload that prints nothing for this long is considered hung. Natively each prints several times a second.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -1,11 +1,12 @@
-//! Programs that may do less at home while they are away.
+//! Confinement: restricts which system calls a migrated program may execute at home.
 //!
-//! Whoever is root where a body runs can have its deputy make any call, with all rights of its user at home. A profile
-//! narrows that: home looks at each call before it is executed, at copies that nobody else can change (see
-//! [`Contained`]), and refuses what goes further. At home nothing is added to the program.
+//! Root on a guest can make a body's deputy execute any call, with all privileges of its user at home. A profile
+//! narrows that: home checks each call before executing it, using copies of the arguments that no other process can
+//! change (see [`Contained`]), and denies anything beyond the profile. A program that is running at home is not
+//! restricted.
 //!
-//! What comes back from a guest is memory that was in its hands, and would run at home with nothing to hold it. So a
-//! confined family does not come back, and starts no programs: these would begin at home, too.
+//! Memory that returns from a guest may have been tampered with, and would run unrestricted at home. A confined family
+//! therefore never comes home. It cannot exec either, because new programs start at home.
 
 mod paths;
 
@@ -23,20 +24,20 @@ use crate::syscall::marshal::{Contained, Placed};
 use crate::syscall::table::row;
 use crate::syscall::vocabulary::{Arg, Row};
 
-/// What a program may do at home while it is away.
+/// A confinement profile, which determines the calls that a migrated program may execute at home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Profile {
-    /// It works with what it has open.
+    /// The program may use only the descriptors that it already has open.
     Compute,
-    /// It also uses the files below the directory where it was started, and reads those of the system.
+    /// The program may also use the files below its starting directory and read system files.
     Files,
 }
 
 impl Profile {
-    /// All of them.
+    /// All profiles.
     pub const ALL: [Profile; 2] = [Profile::Compute, Profile::Files];
 
-    /// As users write it.
+    /// Returns the name used on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -52,47 +53,47 @@ impl FromStr for Profile {
     fn from_str(text: &str) -> Result<Profile, String> {
         let found = Profile::ALL.into_iter().find(|profile| profile.name() == text);
         found.ok_or_else(|| {
-            format!("there are the profiles {}", Profile::ALL.map(Profile::name).join(" and "))
+            format!("unknown profile; the profiles are {}", Profile::ALL.map(Profile::name).join(" and "))
         })
     }
 }
 
-/// How one program is confined.
+/// The confinement settings of one program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// The profile.
+    /// The confinement profile.
     pub profile: Profile,
-    /// Where it was started.
+    /// The directory in which the program was started.
     pub directory: PathBuf,
 }
 
 impl fmt::Display for Bounds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.profile {
-            Profile::Compute => write!(f, "compute: what it has open"),
+            Profile::Compute => write!(f, "compute: the descriptors it has open"),
             Profile::Files => {
-                write!(f, "files: what it has open, and files below {}", self.directory.display())
+                write!(f, "files: the descriptors it has open, and files below {}", self.directory.display())
             }
         }
     }
 }
 
 impl Bounds {
-    /// Why a program that runs at home could not be held by them, if so.
+    /// Returns the reasons why this policy cannot be enforced for a process that is running at home.
     ///
     /// # Errors
-    /// When the process is gone.
+    /// Fails if the process has exited.
     pub fn ties(&self, pid: u32) -> io::Result<Vec<String>> {
         let mut ties = paths::memory_files(pid)?;
         if self.profile == Profile::Files && !paths::are_shared_with(pid)? {
-            let reason = "it is confined to files, and has another root directory than this machine's agent";
+            let reason = "it is confined to files, but its root directory or mount namespace differs from the agent's";
             ties.push(format!("{reason}; start it with --confine compute"));
         }
         Ok(ties)
     }
 }
 
-/// The bounds of a family that is away, and what it has tried.
+/// The policy of a confined family that is away, with counts of its denied calls.
 #[derive(Debug)]
 pub struct Confinement {
     bounds: Bounds,
@@ -100,22 +101,22 @@ pub struct Confinement {
 }
 
 impl Confinement {
-    /// Nothing was tried yet.
+    /// Creates a confinement with no denied calls yet.
     #[must_use]
     pub fn new(bounds: Bounds) -> Confinement {
         Confinement { bounds, refused: BTreeMap::new() }
     }
 
-    /// Calls that were refused, by name.
+    /// Returns the number of denied calls for each system call name.
     pub fn refused(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.refused.iter().map(|(name, count)| (*name, *count))
     }
 
-    /// Looks at a call before process `pid` makes it, and sets its paths to where they lead. `is_family` tells which
-    /// processes and threads are the program's own.
+    /// Checks a call before process `pid` executes it, and replaces its paths with their resolved forms. `is_family`
+    /// returns whether a PID or TID belongs to the program's family.
     ///
     /// # Errors
-    /// The (positive) errno that the program gets instead.
+    /// Returns the (positive) errno with which the call must fail.
     pub fn admit(
         &mut self,
         (pid, slot): (u32, std::ops::Range<u64>),
@@ -134,7 +135,7 @@ impl Confinement {
         admitted
     }
 
-    /// Notes a call that was refused.
+    /// Counts a denied call.
     pub fn count(&mut self, nr: u32) {
         *self.refused.entry(crate::syscall::name(nr)).or_default() += 1;
     }
@@ -150,7 +151,7 @@ impl Bounds {
     ) -> Result<(), i32> {
         let args = *call.args();
         let number = |i: usize| low(args[i]);
-        // A negative number means a group, or everybody.
+        // A negative ID means a process group or all processes.
         let is_own = |i: usize| i32::try_from(number(i)).is_ok_and(|id| id > 0) && is_family(number(i));
         let is_allowed = match reach {
             Reach::Open => true,
@@ -186,9 +187,10 @@ impl Bounds {
         }
     }
 
-    /// Finds out where the paths of a call lead, and has it go there and nowhere else.
+    /// Resolves and checks the paths of a call, and rewrites them to the resolved paths.
     ///
-    /// Nobody can turn a path meanwhile: no call of a confined family makes a link, or moves one.
+    /// The result cannot be redirected before the call runs, because a confined family can neither create nor move
+    /// links.
     fn lead(
         &self,
         pid: u32,
@@ -206,11 +208,11 @@ impl Bounds {
             let named = paths::named(pid, from, text)?;
             let paths::Place { path: place, can_be_renamed } = match paths::place(pid, &named, follows) {
                 Ok(place) => place,
-                // What is missing elsewhere is nobody's business.
+                // Report the real errno only for permitted paths, so as not to reveal which files exist elsewhere.
                 Err(errno) if paths::is_plain(&named) && self.covers(&named, purpose) => return Err(errno),
                 Err(_) => return Err(libc::EACCES),
             };
-            // Any other link may lead to what this warden has open itself, and that is mostly `/dev/null`.
+            // Any other link may resolve to one of this warden's own descriptors, which are mostly `/dev/null`.
             let is_known = place == named || named.starts_with(format!("/proc/{pid}"));
             let is_detour = !is_known && DEVICES.iter().any(|device| place == Path::new(device));
             if is_detour || !self.covers(&place, purpose) || purpose == Use::Rename && !can_be_renamed {
@@ -230,7 +232,7 @@ impl Bounds {
     }
 }
 
-/// What a path is used for.
+/// The kind of access that a call needs to a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Use {
     Read,
@@ -250,16 +252,16 @@ fn follows(last: Last, args: &[u64; 6]) -> bool {
     }
 }
 
-/// The kernel takes numbers and flags as `int`.
-#[expect(clippy::cast_possible_truncation, reason = "the kernel looks at the low half only")]
+/// Truncates an argument to 32 bits, because the kernel takes IDs and flags as `int`.
+#[expect(clippy::cast_possible_truncation, reason = "the kernel uses only the low 32 bits")]
 fn low(arg: u64) -> u32 {
     arg as u32
 }
 
-/// Everybody uses them.
+/// Harmless devices that the `files` profile always permits.
 const DEVICES: [&str; 5] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom"];
 
-/// What programs consist of, and what they ask about the machine.
+/// Paths that the `files` profile permits for reading: programs, libraries, configuration and machine information.
 const SYSTEM: [&str; 15] = [
     "/usr",
     "/etc",

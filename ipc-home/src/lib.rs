@@ -1,4 +1,5 @@
-//! Keeps the shadow and the endpoints: the system call table, the guest's traps and the deputy's hands.
+//! Keeps a migrated process connected to its home: traps its system calls at the guest, executes them in the deputy,
+//! and offloads pipes and sockets to direct channels.
 #![forbid(unsafe_code)]
 
 pub mod confinement;

@@ -1,15 +1,15 @@
-//! What a body thread and its shadow thread say to each other, each pair on one ordered stream.
+//! Messages between a body thread and its shadow thread. Each pair of threads has one ordered stream.
 //!
 //! ```text
 //! guest                                   home
-//!   Attach(pid, tid, epoch)  ───────────▶
-//!   Mask, Action (no answer) ───────────▶  mirrored before whatever follows
-//!   Call(seq) + image        ───────────▶  executed once
+//! Attach(pid, tid, epoch)    ───────────▶
+//! SignalMask, SignalAction   ───────────▶  no reply; applied before later messages
+//! Call(seq) + image          ───────────▶  executed once
 //!                            ◀───────────  Signal (if one interrupted it)
 //!                            ◀───────────  Return(seq) + outputs
-//!   Exit                     ───────────▶  the shadow thread ends
+//! ThreadExit                 ───────────▶  the shadow thread exits
 //! ```
-//! A thread has at most one call outstanding, numbered by `seq`; a repeated number is answered from the last reply.
+//! A thread has at most one call outstanding, numbered by `seq`. If a number is repeated, home resends the last reply.
 
 use std::collections::BTreeMap;
 
@@ -23,89 +23,91 @@ use crate::proc_files::counters::Counters;
 use crate::syscall::marshal::Request;
 use crate::ways::protocol::WayId;
 
-/// From a body thread to its shadow thread.
+/// A message from a body thread to its shadow thread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromBody {
-    /// The stream's first message: whose it is, and since which residence.
+    /// First message on a stream: identifies the thread and its epoch.
     Attach {
-        /// The process.
+        /// Process ID.
         pid: u32,
-        /// The thread.
+        /// Thread ID.
         tid: u32,
-        /// The residence.
+        /// Epoch in which the stream was opened.
         epoch: Epoch,
     },
-    /// Execute a call; its image is the frame's tail.
+    /// Executes a system call. The frame's tail holds its input buffers.
     Call {
-        /// The thread's number for it.
+        /// Per-thread sequence number of the call.
         seq: u64,
-        /// The call.
+        /// The marshalled system call.
         request: Request,
-        /// Whether the thread was in it before.
+        /// Whether this is the first attempt or a retry after a migration.
         issue: Issue,
     },
-    /// Map a file at the address that the body has already taken.
+    /// Maps a file at the address that the body has already reserved.
     MapFile {
-        /// The thread's number for it.
+        /// Per-thread sequence number of the call.
         seq: u64,
         /// `mmap`'s arguments, with the address and `MAP_FIXED`.
         args: [u64; 6],
     },
-    /// Make a thread or a process on home's side.
+    /// Creates the matching thread or process at home.
     Birth {
-        /// The thread's number for it.
+        /// Per-thread sequence number of the call.
         seq: u64,
         /// `CLONE_*`, without the exit signal.
         flags: u64,
-        /// The signal that the parent gets at the child's end.
+        /// Signal that the parent receives when the child exits.
         exit_signal: u32,
     },
-    /// Replace the program; `execve`'s strings are the frame's tail.
+    /// Executes a new program. The frame's tail holds the strings passed to `execve`.
     Exec {
-        /// The thread's number for it.
+        /// Per-thread sequence number of the call.
         seq: u64,
-        /// The call.
+        /// The marshalled system call.
         request: Request,
     },
-    /// Every signal up to this number is in the thread's queue.
+    /// Acknowledges that every signal up to this number has been queued for the body thread.
     Heard(u64),
-    /// The thread's signal mask from now on.
+    /// Sets the thread's signal mask.
     Mask(u64),
-    /// A signal's action from now on.
+    /// Sets the action for a signal.
     Action(i32, SignalAction),
-    /// The thread has ended.
+    /// The thread has exited with this status.
     ThreadExit(i32),
-    /// The process ends with this status.
+    /// The process is exiting with this status.
     ProcessExit(i32),
     /// The body was killed by this signal at the guest (a fault).
     ProcessKilled(i32),
-    /// A signal is about to interrupt the call of this number, which was under way at a move: it ends now, and its
-    /// `Return` says how. A handler makes calls of its own, which must not be taken for it.
+    /// Ends a call that was in flight during a migration, because a signal is about to interrupt it. The call's
+    /// `Return` gives the outcome. This keeps the signal handler's own calls from being mistaken for the pending one.
     Settle {
-        /// The thread's number for it.
+        /// Per-thread sequence number of the call.
         seq: u64,
     },
-    /// The next call may open a list of the mappings of this process; the body's is the frame's tail. For homes whose facts name
-    /// supplements.
+    /// Announces that the next call may open this process's `maps` or `smaps`. The frame's tail holds the body's
+    /// mappings. Sent only to homes with the supplements capability.
     Mappings(u32),
-    /// The call of this number is to wait no longer; unlike `Settle`, this repeats no answer. For homes whose facts name ways.
+    /// Interrupts a blocked call. Unlike `FinishPending`, it never causes a reply to be resent. Sent only to homes with
+    /// the direct channel capability.
     Interrupt {
-        /// The thread's number for it.
+        /// Per-thread sequence number of the call.
         seq: u64,
     },
-    /// Unmap files or shared memory that the body no longer has. For homes that name the capability.
+    /// Unmaps files or shared memory that the body has unmapped. Sent only to homes that advertise this capability.
     Unmap {
-        /// The thread's number for it.
+        /// Per-thread sequence number of the call.
         seq: u64,
-        /// First byte.
+        /// Start address of the range.
         start: u64,
-        /// One past the last byte.
+        /// End address of the range (exclusive).
         end: u64,
     },
 }
 
 impl FromBody {
-    /// The number of what is to be executed once, however often it is heard of.
+    /// Returns the sequence number if this message is a call that must be executed only once, even if it is received
+    /// again.
     #[must_use]
     pub fn call(&self) -> Option<u64> {
         match self {
@@ -128,53 +130,57 @@ impl FromBody {
     }
 }
 
-/// How a call comes to be made.
+/// Whether a call is new or is being reissued after a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Issue {
-    /// By the program.
+    /// A new call by the program.
     First,
-    /// Once more, because a move has interrupted it: natively it would have gone on all the time.
+    /// A retry of a call that a migration interrupted. Without the migration it would have kept running.
     Again,
-    /// As `Again`; the rest of its timeout is in the shadow thread's restart block.
+    /// Like `Retry`, but the remaining timeout is in the shadow thread's restart block.
     Resumed,
 }
 
-/// From a shadow thread to its body thread.
+/// A message from a shadow thread to its body thread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToBody {
-    /// The end of a call; its outputs are the frame's tail.
+    /// The result of a call. The frame's tail holds its output buffers.
     Return {
-        /// Of the call.
+        /// Sequence number of the call.
         seq: u64,
-        /// The kernel's raw result: a restart code (-512..-516) only behind a `Signal`.
+        /// The kernel's raw result. It is a restart code (-512..-516) only if a `Signal` precedes it.
         result: i64,
-        /// What the call's descriptor is, for calls that go on in pieces.
+        /// Type of the call's file descriptor, which decides whether a split call continues.
         file: FileClass,
     },
-    /// A signal that the program has a handler for. It is told again until it was heard.
+    /// A signal for which the program has a handler. It is resent until the guest acknowledges it.
     Signal {
-        /// Counts the signals of this thread, from 1.
+        /// Per-thread sequence number of the signal, starting at 1.
         number: u64,
         /// A `siginfo_t`.
         info: Vec<u8>,
     },
     /// The process was stopped by job control.
     Stop,
-    /// It goes on.
+    /// The process was continued after a job-control stop.
     Continue,
-    /// Only the program itself can make this call, at home. For guests whose facts say that they share memory.
+    /// The call can only be made by the program itself at home, so the program must migrate back. Sent only to guests
+    /// with the shared memory capability.
     ComeHome {
-        /// Of the call.
+        /// Sequence number of the call.
         seq: u64,
     },
-    /// This way is being folded for something that the next message may tell of. Home's order comes on another stream, maybe later.
+    /// This direct channel is falling back because of an event that the next message may reveal. Home's fallback
+    /// command uses another stream and may arrive later.
     Fold(WayId),
-    /// The next message gives the process another descriptor of this way's pipe, which it must not use before the way is folded.
+    /// The next message gives the process a new descriptor for this channel's pipe. The process must not use it until
+    /// the channel has fallen back.
     Reopened(WayId),
 }
 
 impl ToBody {
-    /// The same for a guest that knows no supplements. It may ask for an answer that was meant for the guest before it.
+    /// Downgrades the message for a guest without the supplements capability. Such a guest may request a reply that was
+    /// produced for the previous guest.
     #[must_use]
     pub fn for_earlier_version(self) -> ToBody {
         match self {
@@ -189,37 +195,39 @@ impl ToBody {
     }
 }
 
-/// What a descriptor is, as far as the guest cares.
+/// The type of a file descriptor, to the extent that the guest needs to know it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileClass {
-    /// A regular file, a block device, or a device that never lets its reader wait.
+    /// A regular file, a block device, or a device whose reads never block.
     Regular,
     /// A stream socket.
     Stream,
-    /// Anything else.
+    /// Any other type of file.
     #[default]
     Other,
-    /// A file that counts for this process of the family. For guests whose facts name supplements.
+    /// A `/proc` counter file of the family member with this PID. Sent only to guests with the supplements capability.
     Counters(u32, Counters),
 }
 
-/// What home has mapped, if it is memory that the family's processes can share: the tail of the answer.
+/// Describes a mapping that home created, if the family's processes can share its memory. It is sent as the tail of the
+/// reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SharedPart {
-    /// Its number ([`migration::travel::shared`]).
+    /// ID of the shared memory object (see [`migration::travel::shared`]).
     pub memory: u64,
-    /// Where in it the mapping begins.
+    /// Offset of the mapping within the object.
     pub offset: u64,
-    /// The mapping is writable, or `mprotect` can make it so. False only for guests that name the capability.
+    /// Whether the mapping is writable or `mprotect` can make it so. False only for guests that support read-only
+    /// shared mappings.
     pub writes: bool,
-    /// Its size.
+    /// Size of the shared memory object in bytes.
     pub bytes: u64,
-    /// Pages that were written before it was shared, by their offset.
+    /// Pages that were written before the object was shared, keyed by offset.
     pub content: BTreeMap<u64, Vec<u8>>,
 }
 
 impl SharedPart {
-    /// As bytes.
+    /// Encodes the mapping as a frame tail.
     #[must_use]
     pub fn tell(&self) -> Vec<u8> {
         let offset = if self.writes { self.offset } else { self.offset | READ_ONLY };
@@ -231,7 +239,7 @@ impl SharedPart {
         tail
     }
 
-    /// From bytes, if they are such a part.
+    /// Decodes a frame tail. Returns `None` if it is malformed.
     #[must_use]
     pub fn told(tail: &[u8]) -> Option<SharedPart> {
         let word = |at: usize| Some(u64::from_le_bytes(*tail.get(at..)?.first_chunk()?));
@@ -247,7 +255,7 @@ impl SharedPart {
     }
 }
 
-/// Set in the offset of a [`SharedPart`] on the wire, which is a multiple of the page size.
+/// Flag in the encoded offset of a [`SharedMapping`]. The bit is free because offsets are multiples of the page size.
 const READ_ONLY: u64 = 1;
 
 #[cfg(test)]
@@ -259,12 +267,12 @@ mod tests {
         let mut part =
             SharedPart { memory: 7, offset: 4096, writes: true, bytes: 1 << 40, content: BTreeMap::new() };
         assert_eq!(SharedPart::told(&part.tell()), Some(part.clone()));
-        assert_eq!(part.tell()[8..16], 4096_u64.to_le_bytes(), "as earlier versions read it");
+        assert_eq!(part.tell()[8..16], 4096_u64.to_le_bytes(), "earlier versions must be able to read the offset");
         part.writes = false;
         part.content.insert(8192, vec![3; PAGE_BYTES]);
         assert_eq!(SharedPart::told(&part.tell()), Some(part.clone()));
         assert_eq!((SharedPart::told(&[]), SharedPart::told(&part.tell()[1..])), (None, None));
         part.bytes = 8192;
-        assert_eq!(SharedPart::told(&part.tell()), None, "a page behind its end");
+        assert_eq!(SharedPart::told(&part.tell()), None, "a page beyond the end of the object must be rejected");
     }
 }

@@ -1,26 +1,26 @@
-//! Home's memory of one thread's calls: each is executed at most once, whatever is heard of it twice.
+//! Home's reply cache for one thread. It ensures that each call is executed at most once, even if it is received twice.
 //!
-//! One reply is all there is to keep: a thread makes its next call only once it has the answer to the last one.
+//! Caching one reply is enough, because a thread makes its next call only after it has received the previous reply.
 
-/// What to do about a call that has come.
+/// The status of an incoming call, which decides how to handle it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Asked<'a, R> {
-    /// It was not executed: execute it.
+    /// The call has not been executed yet and should be.
     New,
-    /// It is being executed, or waits for that.
+    /// The call is executing or is queued for execution.
     UnderWay,
-    /// It was executed: this was the reply.
+    /// The call has already been executed, with this reply.
     Answered(&'a R),
-    /// A later one was asked for already, so nobody waits for this one.
+    /// A later call has already arrived, so the thread no longer waits for this one.
     Stale,
 }
 
-/// Of one thread.
+/// The cached last reply of one thread.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Replies<R> {
-    /// The number of the last call; calls are numbered from 1, over all moves.
+    /// Sequence number of the latest call. Numbers start at 1 and continue across migrations.
     newest: u64,
-    /// What was replied to it.
+    /// Reply to the latest call, once it has completed.
     reply: Option<R>,
 }
 
@@ -31,14 +31,14 @@ impl<R> Default for Replies<R> {
 }
 
 impl<R> Replies<R> {
-    /// Call number `seq` has come. Whoever executes calls tells whether it is under way: one that was begun may have
-    /// been given up since, and then nothing of it was executed.
+    /// Registers the arrival of call `seq` and returns its status. The caller supplies `is_in_progress`, because a call
+    /// that was started may have been abandoned since, without any effect.
     pub fn asked(&mut self, seq: u64, is_under_way: bool) -> Asked<'_, R> {
         if seq < self.newest {
             return Asked::Stale;
         }
         if seq > self.newest {
-            // The next call says that the last reply has arrived.
+            // A new call implicitly acknowledges the previous reply.
             (self.newest, self.reply) = (seq, None);
         }
         match &self.reply {
@@ -48,13 +48,13 @@ impl<R> Replies<R> {
         }
     }
 
-    /// What was replied to this call, if that is known.
+    /// Returns the cached reply to call `seq`, if there is one.
     #[must_use]
     pub fn to(&self, seq: u64) -> Option<&R> {
         self.reply.as_ref().filter(|_| seq == self.newest)
     }
 
-    /// It was executed, with this reply.
+    /// Stores the reply to call `seq`.
     pub fn answered(&mut self, seq: u64, reply: R) {
         if seq >= self.newest {
             (self.newest, self.reply) = (seq, Some(reply));

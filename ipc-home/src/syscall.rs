@@ -1,6 +1,6 @@
-//! System calls of a program that is away: from the trap at the guest to the execution at home.
+//! Forwarding of a migrated program's system calls, from the trap at the guest to the execution at home.
 //!
-//! Everything here is pure: numbers and bytes in, decisions and bytes out.
+//! This module does no I/O: it maps call numbers and bytes to decisions and bytes.
 //!
 //! ```text
 //! guest:  filter ─trap─> classify ─> gather ─Request + image─┐            ┌─> Scatter::apply ─> result
@@ -8,8 +8,8 @@
 //! home:                                                    place ─call─> collect
 //! ```
 //!
-//! Home never learns what a call means: a [`marshal::Request`] says which bytes to lay where, which pointers to
-//! adjust and which bytes to send back.
+//! Home does not interpret calls. A [`marshal::Request`] specifies which bytes to put where, which pointers to adjust
+//! and which bytes to send back.
 
 pub mod classify;
 pub mod coverage;

@@ -1,33 +1,36 @@
-//! Where homing keeps something of its own in foreign processes. Programs rarely map anything there.
+//! The fixed addresses that homing uses inside traced processes. Programs rarely map anything there.
 //!
 //! | address | what | where |
 //! |---|---|---|
-//! | [`STUB_PAGE`](crate::sys::spawn::STUB_PAGE) | the only page of an empty process | at a guest, until a body is built |
-//! | [`SWAPPING`] | the kernel's own mappings, while they change places | at a guest, while a body is built |
-//! | [`SCRATCH`] | a page for the results of injected calls | in a program at home, while it is read |
-//! | [`FOOTHOLDS`] | code and buffers of homing ([`Foothold`](crate::process::foothold::Foothold)); memory of a deputy that is freed bit by bit lies in the next free one | in every process of a family |
-//! | [`STAGED_LOW`] and above | memory that comes home, before its place is free; wherever the program has mapped nothing | in a deputy |
+//! | [`STUB_PAGE`](crate::sys::spawn::STUB_PAGE) | the only page of a stub process | at a guest, until a body is built |
+//! | [`KERNEL_MAPPINGS_TEMP`] | the kernel's own mappings, while they are being relocated | at a guest, while a body is built |
+//! | [`SCRATCH`] | a page for the results of injected calls | in a program at home, while its state is captured |
+//! | [`RESERVED_REGIONS`] | homing's code and buffers ([`Foothold`](crate::process::foothold::Foothold)); deputy memory that is being freed gradually lies in the next free slot | in every process of a family |
+//! | [`STAGED_LOW`] and above | memory that comes home, until its final address is free; wherever the program has mapped nothing | in a deputy |
 
-/// Below all others.
+/// Temporary address for the kernel's own mappings while they are relocated. It lies below the other areas in this
+/// module.
 pub(crate) const SWAPPING: u64 = 0x1000_0000_0000;
 
-/// Just below the first foothold.
+/// Address of the scratch page, just below the first reserved region.
 pub(crate) const SCRATCH: u64 = 0x1233_0000_0000;
 
-/// The first place for a foothold, and how far the next ones are: below the kernel's own choice of addresses, above every
-/// heap and static program.
+/// The first candidate address for a reserved region, and the distance to the next ones. They lie below the addresses
+/// that the kernel chooses and above every heap and static program.
 pub(crate) const FOOTHOLDS: u64 = 0x1234_0000_0000;
 pub(crate) const FOOTHOLD_STEP: u64 = 0x40_0000_0000;
 
-/// Memory is staged from here up to [`STAGED_END`]; all other addresses of homing's own lie below.
+/// Start of the staging area, which ends at [`STAGED_END`]. All of homing's other addresses lie below it.
 pub(crate) const STAGED_LOW: u64 = 0x1400_0000_0000;
-/// Position-independent programs lie above, and with an ordinary stack limit all mappings that the kernel places.
+/// End of the staging area. Position-independent programs lie above it, and so do all kernel-placed mappings with an
+/// ordinary stack limit.
 pub(crate) const STAGED_END: u64 = 0x5500_0000_0000;
 
 /// Returns the distances by which memory may be shifted for staging, best first.
 ///
-/// The first two serve the kernel's layouts: the usual one, and the one of `ulimit -s unlimited`, which maps below
-/// 0x1555_5555_5000. Each is a multiple of what a page middle directory spans, so that page tables move as they are.
+/// The first two suit the kernel's two layouts: the usual one, and that of `ulimit -s unlimited`, which maps below
+/// 0x1555_5555_5000. Each is a multiple of the span of a page middle directory, so that page tables can be moved
+/// unchanged.
 pub(crate) fn stage_distances() -> impl Iterator<Item = i64> {
     let bases = [-0x3000_0000_0000, 0x2000_0000_0000, 0x3400_0000_0000, -0x1800_0000_0000];
     (0..16).flat_map(move |round| bases.map(|base: i64| base + round * 0x41_4000_0000))

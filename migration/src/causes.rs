@@ -1,8 +1,8 @@
-//! Errors in words.
+//! Formatting of error chains.
 
 use std::error::Error;
 
-/// An error with its causes, in one line.
+/// Formats an error and all its causes as one line.
 #[must_use]
 pub fn in_words(error: &dyn Error) -> String {
     let causes = std::iter::successors(Some(error), |&error| error.source().map(|cause| cause as &dyn Error));

@@ -1,5 +1,5 @@
-//! Hostile bytes for what comes from another machine about memory, and for `/proc` files with names in them that
-//! programs choose.
+//! Fuzz tests for the memory descriptions that other machines send, and for `/proc` files that contain names chosen by
+//! programs.
 
 use std::fmt::Debug;
 use std::fs;
@@ -25,7 +25,7 @@ fn encoded<T: Serialize>(message: &T) -> Result<Vec<u8>, WireError> {
     wire::encode(message, &mut bytes).map(|()| bytes)
 }
 
-/// A message, and what homing computes with one that was decoded.
+/// Returns a decoder that also runs `compute` on every message that it decodes.
 fn used<T: Serialize + DeserializeOwned + Debug + 'static>(mut compute: impl FnMut(T) + 'static) -> Decoder {
     let mut decoder = codec(wire::decode::<T>, encoded);
     Box::new(move |input| {
@@ -58,7 +58,7 @@ fn follow(layout: &Layout, held: &[Held]) {
     }
 }
 
-/// What a receiver and a sender of pages do with them.
+/// Exercises the operations that senders and receivers of pages perform on runs.
 fn mark(runs: &[Run]) {
     let mut there = RangeSet::new();
     runs.iter().for_each(|run| there.insert(run.start..run.end()));

@@ -1,8 +1,8 @@
-//! Moves the body: freeze, capture, transfer and rebuild of an unmodified process.
+//! Process migration: freezes, captures, transfers and restores an unmodified process.
 //!
-//! `migration` never learns what a system call means: it is handed the seccomp filter as a value.
+//! `migration` does not decide which system calls are forwarded: the caller passes in the seccomp filter.
 //!
-//! # The kernel's ways
+//! # Kernel behaviour that migration depends on
 #![doc = include_str!("kernel.md")]
 
 mod addresses;

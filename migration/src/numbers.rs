@@ -1,6 +1,6 @@
-//! Reading the numbers of structures that kernels, processors and linkers lay out.
+//! Reads integers from binary structures defined by the kernel, the CPU or the linker.
 
-/// The eight bytes from this place on, if there are as many.
+/// Reads the little-endian `u64` at `offset`, or returns `None` if the slice is too short.
 pub(crate) fn word(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }

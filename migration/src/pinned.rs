@@ -1,7 +1,7 @@
 //! Files of other processes, reached through the links in `/proc/PID/fd` and `/proc/PID/map_files`.
 //!
-//! A running process can change where such a link leads at any time, and it may lead to a FIFO or a device, which root must not
-//! open by accident. So the inode is pinned first, then inspected, and only then opened.
+//! A running process can change the target of such a link at any time, and the target may be a FIFO or a device, which
+//! root must not open by accident. So the inode is first pinned with `O_PATH`, then inspected, and only then opened.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -12,23 +12,23 @@ use std::path::PathBuf;
 
 use rustix::fs::fstatfs;
 
-/// An `O_PATH` descriptor.
+/// An `O_PATH` descriptor that pins a file of another process.
 #[derive(Debug)]
 pub struct Pinned(File);
 
 impl Pinned {
-    /// The file behind a descriptor of a process.
+    /// Pins the file behind a descriptor of a process.
     ///
     /// # Errors
-    /// The kernel's; `NotFound` if the descriptor is closed.
+    /// The kernel's error; `NotFound` if the descriptor is closed.
     pub fn descriptor(pid: u32, fd: u64) -> io::Result<Pinned> {
         Pinned::at(&format!("/proc/{pid}/fd/{fd}"))
     }
 
-    /// The file behind the mapping with exactly this range.
+    /// Pins the file behind the mapping that has exactly this range.
     ///
     /// # Errors
-    /// The kernel's; `NotFound` if there is no such mapping.
+    /// The kernel's error; `NotFound` if there is no such mapping.
     pub fn mapping(pid: u32, Range { start, end }: Range<u64>) -> io::Result<Pinned> {
         Pinned::at(&format!("/proc/{pid}/map_files/{start:x}-{end:x}"))
     }
@@ -37,23 +37,24 @@ impl Pinned {
         File::options().read(true).custom_flags(libc::O_PATH).open(link).map(Pinned)
     }
 
-    /// As fstat(2).
+    /// Returns the file's metadata, as fstat(2) does.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if fstat(2) fails.
     pub fn metadata(&self) -> io::Result<Metadata> {
         self.0.metadata()
     }
 
-    /// Whether it is a regular file of tmpfs, which also holds anonymous shared memory, memfds and System V segments.
+    /// Returns whether this is a regular file on tmpfs, which also backs anonymous shared memory, memfds and System V
+    /// segments.
     #[must_use]
     pub fn is_in_memory(&self) -> bool {
         fstatfs(&self.0).is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC)
             && self.metadata().is_ok_and(|file| file.is_file())
     }
 
-    /// Whether it is on NFS or SMB. These refuse a lease with EAGAIN whenever the server has not delegated the file, whether or
-    /// not it has writers.
+    /// Returns whether the file is on NFS or SMB. These refuse a file lease (`F_SETLEASE`) with EAGAIN whenever the
+    /// server has not delegated the file, whether or not it has writers.
     #[must_use]
     pub fn is_on_file_server(&self) -> bool {
         const CIFS_MAGIC: i64 = 0xff53_4d42;
@@ -62,18 +63,18 @@ impl Pinned {
             .is_ok_and(|system| matches!(system.f_type, libc::NFS_SUPER_MAGIC | CIFS_MAGIC | SMB2_MAGIC))
     }
 
-    /// Its name as `/proc/PID/maps` shows it.
+    /// Returns the file's name as `/proc/PID/maps` shows it.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if the `/proc` link cannot be read.
     pub fn name(&self) -> io::Result<String> {
         Ok(self.link().read_link()?.to_string_lossy().into_owned())
     }
 
-    /// Opens it for reading, and for writing if asked, with the rights of this process.
+    /// Opens the file for reading, and optionally for writing, with the credentials of this process.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if open(2) fails.
     pub fn open(&self, writes: bool) -> io::Result<File> {
         File::options().read(true).write(writes).open(self.link())
     }
@@ -94,7 +95,8 @@ mod tests {
     #[test]
     fn only_regular_files_of_tmpfs_are_in_memory() {
         assert!(pin(&tempfile::tempfile_in("/dev/shm").unwrap()).is_in_memory());
-        // The first has a device of major 0, like tmpfs; the file system of the second has tmpfs's magic number.
+        // The first is on a device with major number 0, like tmpfs; the second is on a file system with tmpfs's magic
+        // number.
         for other in ["/proc/self/stat", "/dev/null"] {
             assert!(!pin(&File::open(other).unwrap()).is_in_memory(), "{other}");
         }

@@ -13,32 +13,32 @@ use std::path::Path;
 /// One line of `/proc/PID/maps`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MapLine {
-    /// First byte.
+    /// Start address.
     pub start: u64,
-    /// One past the last byte.
+    /// End address (exclusive).
     pub end: u64,
-    /// `PROT_*`.
+    /// Protection as `PROT_*` bits.
     pub protection: u32,
-    /// The fourth letter is `s`.
+    /// Whether the mapping is shared (`s` in the permissions column).
     pub shared: bool,
     /// Offset in the file.
     pub offset: u64,
-    /// `major:minor` as printed.
+    /// Device number in the form `major:minor`.
     pub device: String,
-    /// 0 for anonymous memory, and for nothing else.
+    /// Inode number. It is 0 only for anonymous memory.
     pub inode: u64,
-    /// Path, `[name]` or empty.
+    /// File path, pseudo-name such as `[stack]`, or empty.
     pub name: String,
 }
 
 impl MapLine {
-    /// True for the kernel's own mappings, which every process gets anew.
+    /// Returns true for the kernel's own mappings, which the kernel creates afresh in every process.
     #[must_use]
     pub fn is_special(&self) -> bool {
         matches!(self.name.as_str(), "[vdso]" | "[vvar]" | "[vvar_vclock]" | "[vsyscall]")
     }
 
-    /// The id of the System V segment that it shows.
+    /// Returns the ID of the System V segment, if this mapping is one.
     #[must_use]
     pub fn segment(&self) -> Option<u64> {
         is_segment(&self.name).then_some(self.inode & !SEGMENT)
@@ -47,11 +47,11 @@ impl MapLine {
 
 /// Parses the whole of `/proc/PID/maps`.
 ///
-/// The kernel tells the mappings of a running program in portions. When it joins mappings between two of them, it tells
-/// the joined one behind its own first part (measured). Such an answer is not used.
+/// The kernel lists the mappings of a running program in chunks. If it merges mappings between two chunks, the merged
+/// mapping appears after its own first part. Such an overlapping listing is discarded and read again.
 ///
 /// # Errors
-/// When it cannot be read, or a line is not of the documented form.
+/// Fails if the file cannot be read or a line is malformed.
 pub fn maps(pid: u32) -> io::Result<Vec<MapLine>> {
     for _ in 0..READS_MAX {
         let maps = parse_maps(&text(format!("/proc/{pid}/maps"))?)?;
@@ -96,13 +96,13 @@ pub(crate) fn parse_smaps(text: &str) -> io::Result<Vec<(MapLine, Vec<String>)>>
     Ok(maps)
 }
 
-/// Whether the kernel lets a process write to the file of this mapping through it, now or after `mprotect`.
+/// Returns whether a process can write to a file through this mapping, now or after `mprotect`.
 ///
-/// The answer holds for the inode that `map` names even if the process has changed its mappings since, because permission and
-/// inode are taken from one entry.
+/// The result is valid for the inode that `map` names even if the process has changed its mappings since, because
+/// permission and inode are read from the same entry.
 ///
 /// # Errors
-/// When `/proc/PID/smaps` cannot be read.
+/// Fails if `/proc/PID/smaps` cannot be read.
 pub fn may_write_through(pid: u32, map: &MapLine) -> io::Result<bool> {
     if !map.shared || map.protection & libc::PROT_WRITE.unsigned_abs() != 0 {
         return Ok(map.shared);
@@ -114,15 +114,14 @@ fn is_listed_as_writable(smaps: &str, map: &MapLine) -> bool {
     let is_it = |line: MapLine| (line.start, &line.device, line.inode) == (map.start, &map.device, map.inode);
     let mut entry = smaps.lines().skip_while(|line| !map_line(line).is_some_and(is_it));
     let flags = entry.find_map(|line| line.strip_prefix("VmFlags:")).unwrap_or_default();
-    // `sh` needs a descriptor that was open for writing; a seal takes `mw` away.
+    // `sh` is set only if the file was opened for writing, and a write seal clears `mw`.
     ["sh", "mw"].iter().all(|wanted| flags.split_whitespace().any(|flag| flag == *wanted))
 }
 
-/// The numbers behind the command name in `/proc/PID/stat`: index 0 is the state's successor, so field N of proc(5)
-/// is at `N - 4`.
+/// Returns the numeric fields of `/proc/PID/stat` that follow the state. Field N of proc(5) is at index `N - 4`.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if the file cannot be read.
 pub fn stat_numbers(pid: u32) -> io::Result<Vec<u64>> {
     parse_stat(&text(format!("/proc/{pid}/stat"))?).ok_or_else(bad)
 }
@@ -137,25 +136,25 @@ pub(crate) fn parse_stat(text: &str) -> Option<Vec<u64>> {
     )
 }
 
-/// Whether a thread runs or is about to; not one that sleeps, is stopped or is gone.
+/// Returns whether a thread is running or runnable (state `R`).
 #[must_use]
 pub fn is_runnable(tid: u32) -> bool {
     let text = text(format!("/proc/{tid}/stat")).unwrap_or_default();
     text.rsplit_once(") ").is_some_and(|(_, behind_name)| behind_name.starts_with('R'))
 }
 
-/// Field `number` of proc(5)'s list for `/proc/PID/stat`, from 4 on.
+/// Returns field `number` of `/proc/PID/stat`, numbered as in proc(5). `number` must be at least 4.
 ///
 /// # Errors
-/// When it cannot be read or is not there.
+/// Fails if the file cannot be read or lacks the field.
 pub fn stat_field(pid: u32, number: usize) -> io::Result<u64> {
     stat_numbers(pid)?.get(number - 4).copied().ok_or_else(bad)
 }
 
-/// The value of a line of `/proc/PID/status` (or of a thread, with `PID/task/TID`).
+/// Returns the value of a line of `/proc/TASK/status`, where `task` is `PID` or `PID/task/TID`.
 ///
 /// # Errors
-/// When it cannot be read or is not there.
+/// Fails if the file cannot be read or lacks the key.
 pub fn status_value(task: &str, key: &str) -> io::Result<String> {
     let text = text(format!("/proc/{task}/status"))?;
     parse_status(&text, key).map(str::to_owned).ok_or_else(bad)
@@ -170,37 +169,37 @@ pub fn user_of(pid: u32) -> io::Result<u32> {
     uids.split_whitespace().next().and_then(|uid| uid.parse().ok()).ok_or_else(bad)
 }
 
-/// The largest resident set size of a process so far in KiB; 0 once its memory is gone.
+/// Returns the peak resident set size of a process in KiB, or 0 once it has released its memory.
 #[must_use]
 pub fn peak_kib(pid: u32) -> u64 {
     let value = status_value(&pid.to_string(), "VmHWM").unwrap_or_default();
     value.trim_end_matches(" kB").parse().unwrap_or(0)
 }
 
-/// How often a thread has gone to sleep or stopped.
+/// Returns how often a thread has slept or stopped (its voluntary context switches).
 #[must_use]
 pub fn sleeps(pid: u32, tid: u32) -> Option<u64> {
     status_value(&format!("{pid}/task/{tid}"), "voluntary_ctxt_switches").ok()?.parse().ok()
 }
 
-/// The value of a line `KEY: VALUE`, as `status` and `fdinfo` have them.
+/// Returns the value of a `KEY: VALUE` line, the format of `status` and `fdinfo`.
 #[must_use]
 pub fn parse_status<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':')).map(str::trim)
 }
 
-/// The letter of `State` in `/proc/PID/status`: `S` sleeps, `T` is stopped, `Z` and `X` have ended.
+/// Returns the `State` letter from `/proc/PID/status`: `S` is sleeping, `T` stopped, `Z` and `X` exited.
 ///
 /// # Errors
-/// As [`status_value`].
+/// See [`status_value`].
 pub fn state(task: &str) -> io::Result<char> {
     status_value(task, "State")?.chars().next().ok_or_else(bad)
 }
 
-/// The thread ids of a process, in ascending order; the leader's is the pid.
+/// Returns the thread IDs of a process in ascending order. The leader's ID is the PID.
 ///
 /// # Errors
-/// When the process is gone.
+/// Fails if the process has exited.
 pub fn threads(pid: u32) -> io::Result<Vec<u32>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(format!("/proc/{pid}/task"))? {
@@ -212,25 +211,25 @@ pub fn threads(pid: u32) -> io::Result<Vec<u32>> {
     Ok(found)
 }
 
-/// `/proc/PID/comm`.
+/// Returns the command name from `/proc/PID/comm`.
 ///
 /// # Errors
-/// When the process is gone.
+/// Fails if the process has exited.
 pub fn command(pid: u32) -> io::Result<String> {
     Ok(text(format!("/proc/{pid}/comm"))?.trim_end().to_owned())
 }
 
-/// The text of a file in which names stand that programs choose: they need not be UTF-8.
+/// Reads a file as text, replacing invalid UTF-8, since names chosen by programs may contain any bytes.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if the file cannot be read.
 pub fn text(path: impl AsRef<Path>) -> io::Result<String> {
     let bytes = fs::read(path)?;
     Ok(String::from_utf8(bytes)
         .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
 }
 
-/// Parses one line of `maps`; `None` for the lines between those of `smaps`.
+/// Parses one line of `maps`. Returns `None` for other lines, such as the detail lines of `smaps`.
 #[must_use]
 pub fn map_line(line: &str) -> Option<MapLine> {
     let mut words = line.splitn(6, ' ');
@@ -257,7 +256,7 @@ pub fn map_line(line: &str) -> Option<MapLine> {
     })
 }
 
-/// The value of [`MapLine::inode`] for the file with this inode number and name.
+/// Returns the value of [`MapLine::inode`] for the file with this inode number and name.
 pub(crate) fn listed_inode(inode: u64, name: &str) -> u64 {
     if is_segment(name) { inode | SEGMENT } else { inode }
 }
@@ -266,14 +265,16 @@ fn is_segment(name: &str) -> bool {
     name.starts_with("/SYSV") && name.ends_with(" (deleted)")
 }
 
-/// In place of an inode the kernel shows the id of a segment, which may be 0 or the inode of other memory: this bit sets it apart.
+/// Marker bit for System V segments. The kernel shows a segment's ID in place of the inode, and that ID may be 0 or
+/// equal to a real inode.
 const SEGMENT: u64 = 1 << 40;
 
-/// Of a hundred answers about a program that does nothing but split and join mappings, fewer than one was of no use.
+/// Maximum attempts to read a consistent `maps` file. Even if a program does nothing but split and merge mappings,
+/// fewer than 1 % of reads are inconsistent.
 const READS_MAX: u32 = 20;
 
 fn bad() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "unexpected form of a /proc file")
+    io::Error::new(io::ErrorKind::InvalidData, "unexpected format of a /proc file")
 }
 
 #[cfg(test)]
@@ -297,7 +298,7 @@ mod tests {
     fn a_line_of_maps_is_taken_apart() {
         let line =
             "7f0a1c000000-7f0a1c021000 r-xs 00001000 fe:00 1234                       /a path/with spaces";
-        let map = map_line(line).expect("a valid line");
+        let map = map_line(line).expect("cannot parse the line");
         assert_eq!((map.start, map.end), (0x7f0a_1c00_0000, 0x7f0a_1c02_1000));
         assert_eq!(map.protection, (libc::PROT_READ | libc::PROT_EXEC).unsigned_abs());
         assert!(map.shared);
@@ -307,7 +308,7 @@ mod tests {
     #[test]
     fn an_answer_in_which_mappings_overlap_is_told_apart() {
         let told = |text: &str| -> Vec<MapLine> {
-            text.lines().map(|line| map_line(line).expect("a valid line")).collect()
+            text.lines().map(|line| map_line(line).expect("cannot parse the line")).collect()
         };
         let first = "1000-3000 rw-p 00000000 00:00 0\n";
         assert!(are_apart(&told(&format!("{first}3000-4000 r--p 00000000 00:00 0\n"))));
@@ -319,24 +320,25 @@ mod tests {
         use std::ffi::OsStr;
         use std::os::unix::ffi::OsStrExt;
 
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("cannot create a temporary directory");
         let program = dir.path().join(OsStr::from_bytes(b"\xff) S \xfe"));
-        fs::copy("/bin/sleep", &program).expect("a copy");
-        let mut child = std::process::Command::new(&program).arg("60").spawn().expect("a process");
+        fs::copy("/bin/sleep", &program).expect("cannot copy the program");
+        let mut child = std::process::Command::new(&program).arg("60").spawn().expect("cannot start the child");
         let pid = child.id();
-        // Whoever started it goes on as soon as it has a memory of its own, before its name and its file are there.
+        // `spawn` returns as soon as the child has its own address space, before its name is set and its file is
+        // mapped.
         while maps(pid).is_ok_and(|maps| !maps.iter().any(|map| map.name.ends_with('\u{fffd}'))) {
             std::thread::yield_now();
         }
         let seen =
             (command(pid), stat_field(pid, 22), state(&pid.to_string()), maps(pid), maps_with_flags(pid));
-        child.kill().expect("it can be killed");
-        child.wait().expect("it was killed");
-        assert_eq!(seen.0.expect("a name"), "\u{fffd}) S \u{fffd}");
-        assert!(seen.1.expect("a start time") > 0);
+        child.kill().expect("cannot kill the child");
+        child.wait().expect("cannot reap the child");
+        assert_eq!(seen.0.expect("cannot read the command name"), "\u{fffd}) S \u{fffd}");
+        assert!(seen.1.expect("cannot read the start time") > 0);
         assert!(seen.2.is_ok());
-        assert!(seen.3.expect("mappings").iter().any(|map| map.name.ends_with("/\u{fffd}) S \u{fffd}")));
-        assert!(!seen.4.expect("flags").is_empty());
+        assert!(seen.3.expect("cannot read the mappings").iter().any(|map| map.name.ends_with("/\u{fffd}) S \u{fffd}")));
+        assert!(!seen.4.expect("cannot read the VmFlags").is_empty());
     }
 
     #[test]
@@ -352,14 +354,14 @@ mod tests {
     #[test]
     fn this_process_reads_itself() {
         let pid = std::process::id();
-        assert!(maps(pid).expect("own maps").iter().any(|map| map.name == "[stack]"));
+        assert!(maps(pid).expect("cannot read /proc/self/maps").iter().any(|map| map.name == "[stack]"));
         assert!(
             maps_with_flags(pid)
-                .expect("own smaps")
+                .expect("cannot read /proc/self/smaps")
                 .iter()
                 .any(|(_, flags)| flags.contains(&"gd".to_owned()))
         );
-        assert!(threads(pid).expect("own threads").contains(&pid));
-        assert!(stat_field(pid, 22).expect("own start time") > 0);
+        assert!(threads(pid).expect("cannot list this process's threads").contains(&pid));
+        assert!(stat_field(pid, 22).expect("cannot read this process's start time") > 0);
     }
 }

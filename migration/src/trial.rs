@@ -1,7 +1,8 @@
-//! Whether programs can leave this machine, and come to it: the smallest program there is does both here, once.
+//! A self-test of whether processes can migrate from and to this machine. It captures and restores a minimal program
+//! locally.
 //!
-//! What a kernel, a container or a hardened setting refuses is known by that before a program depends on it, and in the
-//! words of the step that failed.
+//! This detects restrictions of the kernel, a container or a hardening setting before a real program depends on them,
+//! and reports the error of the step that failed.
 
 use std::error::Error;
 use std::io;
@@ -22,10 +23,10 @@ use crate::sys::spawn;
 use crate::travel::image::{Layout, ProcessImage};
 use crate::travel::layout::{self, Side};
 
-/// What was found out, with the reasons.
+/// The results of the self-test, with the reasons for failures.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trial {
-    /// Whether a program of this machine can be taken out of its process.
+    /// Whether a process on this machine can be frozen and captured.
     pub leaves: Result<(), String>,
     /// Whether a body can be built here.
     pub comes: Result<(), String>,
@@ -33,9 +34,9 @@ pub struct Trial {
     pub is_text_protected: bool,
 }
 
-/// Makes it. The caller must still have a single thread, and needs the rights of a warden.
+/// Runs the self-test. The caller must still be single-threaded and needs the privileges of a warden.
 ///
-/// Nothing of it is left when it returns, but the family's helpers, which end with this process at the latest.
+/// It leaves nothing behind except the family's helper processes, which exit with this process at the latest.
 #[must_use]
 pub fn make(groups: &Groups, filter: &[FilterInstruction]) -> Trial {
     let family = FamilyInit::start(ClockOffsets::default(), groups, 0);
@@ -59,7 +60,7 @@ pub fn make(groups: &Groups, filter: &[FilterInstruction]) -> Trial {
 #[error("cannot write to the code of a traced program")]
 struct ProtectedText(#[source] io::Error);
 
-/// Freezes a program and takes everything that it is.
+/// Starts the stub program, freezes it and captures its image.
 fn take_out(waiter: &Waiter) -> Result<ProcessImage, Box<dyn Error>> {
     let program = spawn::stub_executable()?;
     let mut child = start(&program)?;
@@ -74,19 +75,19 @@ fn take_out(waiter: &Waiter) -> Result<ProcessImage, Box<dyn Error>> {
         frozen.thaw();
         taken
     })();
-    // It waits for ever. One that is gone already needs no end.
+    // The stub never exits by itself. An error only means that it is already dead.
     let _ = child.kill().and_then(|()| child.wait());
     taken
 }
 
 fn start(program: &OwnedFd) -> io::Result<Child> {
     let mut command = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
-    // An agent that has waited for too long kills the process that tries this.
+    // The agent kills this process on a timeout, and the stub must not outlive it.
     spawn::end_with_this_thread(&mut command);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).env_clear().spawn()
 }
 
-/// Makes a body of it, or as much of one as can be made without.
+/// Builds a body from `image`. Without an image, builds only the stub process.
 fn build(
     family: &FamilyInit,
     image: Option<&ProcessImage>,
@@ -97,13 +98,14 @@ fn build(
     let foothold = Foothold::find(&layout).ok_or("the address space is full")?;
     let vessel = Vessel::build(family, waiter, pid, layout, foothold, None)?;
     if let Some(image) = image {
-        // It ends with its family.
+        // The body is killed together with its family.
         Body::complete(vessel, image, filter, family, waiter)?;
     }
     Ok(())
 }
 
-/// What a result says of the machine. Where a thread had no time to stop the machine is busy, and that is all.
+/// Converts a result into a verdict on the machine. A timeout while stopping a thread only shows that the machine is
+/// busy, so it counts as success.
 fn verdict<T>(result: Result<T, Box<dyn Error>>) -> Result<(), String> {
     let Err(error) = result else { return Ok(()) };
     let mut causes = std::iter::successors(Some(&*error as &(dyn Error + 'static)), |&error| error.source());
@@ -111,7 +113,7 @@ fn verdict<T>(result: Result<T, Box<dyn Error>>) -> Result<(), String> {
     if is_late { Ok(()) } else { Err(in_words(&*error)) }
 }
 
-/// Any that the family's init does not have.
+/// An arbitrary PID other than that of the family's init process.
 const PID: u32 = 2;
 
 #[cfg(test)]

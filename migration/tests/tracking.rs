@@ -1,4 +1,4 @@
-//! What a program at home writes is seen while it runs.
+//! Tests that writes of a running program at home are tracked.
 
 mod common;
 
@@ -16,34 +16,34 @@ use migration::travel::layout::{self, Side};
 use migration::travel::pages::Changed;
 use migration::travel::tracking::{Phase, SharedWritten, Tracking};
 
-/// SIGCHLD must be blocked in every thread, so there is only the main one.
+/// Runs the tests on the main thread only, because SIGCHLD must be blocked in every thread.
 fn main() {
     common::run(&TESTS);
 }
 
 const TESTS: [(&str, fn()); 2] = [
-    ("a_mapping_that_cannot_be_watched_keeps_no_other_from_it", beside_what_cannot_be_watched),
+    ("an_untrackable_mapping_does_not_prevent_tracking_of_others", beside_what_cannot_be_watched),
     ("older_kernels_track_writes_too", as_on_an_older_kernel),
 ];
 
-/// Last of all: this process does not go back.
+/// Must run last, because the emulation of an old kernel cannot be switched off.
 fn as_on_an_older_kernel() {
     kernel::play_old();
     beside_what_cannot_be_watched();
 }
 
-/// As Java's modules are, and the cache of the C library's character sets.
+/// Tracks a program with a shared read-only file mapping, like Java's modules file or glibc's gconv cache.
 fn beside_what_cannot_be_watched() {
     let mut python = with_a_file_shared_for_reading();
-    let (pid, waiter) = (python.id(), Waiter::new().expect("a waiter"));
-    let mut frozen = Frozen::new(pid, &waiter).expect("a frozen program");
-    let area = HealingArea::find_unused(&frozen).expect("room");
+    let (pid, waiter) = (python.id(), Waiter::new().expect("cannot create the waiter"));
+    let mut frozen = Frozen::new(pid, &waiter).expect("cannot freeze the program");
+    let area = HealingArea::find_unused(&frozen).expect("no space for the healing area");
     let reports =
-        watch::writes(&mut frozen, &area, &waiter).expect("a program that lives").expect("a userfaultfd");
+        watch::writes(&mut frozen, &area, &waiter).expect("the program died").expect("cannot create a userfaultfd");
     frozen.thaw();
-    area.erase().expect("an erased area");
+    area.erase().expect("cannot erase the healing area");
 
-    let pagemap = File::open(format!("/proc/{pid}/pagemap")).expect("a pagemap");
+    let pagemap = File::open(format!("/proc/{pid}/pagemap")).expect("cannot open the pagemap");
     let mut tracking = Tracking::new(
         pagemap,
         Changed::Copied,
@@ -52,15 +52,15 @@ fn beside_what_cannot_be_watched() {
         Vec::new(),
     );
     let mut look = || {
-        let (layout, _) = layout::read(pid, &Side::HomeTracked).expect("a layout");
-        let changes = tracking.look(&layout, Phase::Running).expect("a look");
+        let (layout, _) = layout::read(pid, &Side::HomeTracked).expect("cannot read the layout");
+        let changes = tracking.look(&layout, Phase::Running).expect("cannot scan for dirty pages");
         tracking.sent(&changes.send);
         changes.bytes()
     };
     let (all, later) = (look(), look());
-    python.kill().and_then(|()| python.wait()).expect("its end");
-    assert!(all >= HEAP_BYTES, "{all} bytes were found");
-    assert!(later < HEAP_BYTES / 8, "{later} bytes changed in a program that waits");
+    python.kill().and_then(|()| python.wait()).expect("cannot kill and reap python");
+    assert!(all >= HEAP_BYTES, "the first scan found only {all} bytes");
+    assert!(later < HEAP_BYTES / 8, "{later} bytes changed in an idle program");
 }
 
 fn with_a_file_shared_for_reading() -> Child {
@@ -73,12 +73,12 @@ fn with_a_file_shared_for_reading() -> Child {
     );
     let mut command = Command::new("python3");
     let python = command.args(["-c", &script]).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut python = python.spawn().expect("python3");
+    let mut python = python.spawn().expect("cannot start python3");
     let mut line = String::new();
-    let said = python.stdout.take().expect("its output");
-    BufReader::new(said).read_line(&mut line).expect("a line");
+    let said = python.stdout.take().expect("stdout should be piped");
+    BufReader::new(said).read_line(&mut line).expect("cannot read python's output");
     assert_eq!(line, "ready\n");
-    let maps = std::fs::read_to_string(format!("/proc/{}/maps", python.id())).expect("its mappings");
+    let maps = std::fs::read_to_string(format!("/proc/{}/maps", python.id())).expect("cannot read the mappings");
     assert!(maps.lines().any(|map| map.contains(" r--s ")), "{maps}");
     python
 }

@@ -1,4 +1,4 @@
-//! News that nobody was waiting for, and what becomes of it.
+//! Tests how the waiter handles events that arrive while it waits for something else.
 
 mod common;
 
@@ -11,36 +11,36 @@ use migration::sys::ptrace::{OPTIONS, Resume};
 use migration::sys::signal;
 use migration::sys::wait::Event;
 
-/// SIGCHLD must be blocked in every thread, so there is only the main one.
+/// Runs the tests on the main thread only, because SIGCHLD must be blocked in every thread.
 fn main() {
     common::run(&TESTS);
 }
 
 const TESTS: [(&str, fn()); 2] = [
-    ("an_end_that_was_met_while_waiting_for_a_stop_is_told_to_whoever_looks_at_everything", an_end),
-    ("a_stop_signal_outlasts_the_calls_that_it_came_among", a_stop),
+    ("an_exit_seen_while_waiting_for_a_stop_is_reported_by_the_next_poll", an_end),
+    ("a_stop_signal_stays_pending_across_injected_calls", a_stop),
 ];
 
 fn an_end() {
-    let waiter = Waiter::new().expect("a waiter");
-    let mut sleeper = Command::new("sleep").arg("60").spawn().expect("sleep");
-    let task = Running::seize(sleeper.id(), OPTIONS).expect("a tracee");
-    sleeper.kill().expect("a kill");
+    let waiter = Waiter::new().expect("cannot create the waiter");
+    let mut sleeper = Command::new("sleep").arg("60").spawn().expect("cannot start sleep");
+    let task = Running::seize(sleeper.id(), OPTIONS).expect("cannot attach to the child");
+    sleeper.kill().expect("cannot kill the child");
     let tid = task.tid();
     assert_eq!(waiter.next(task), Err(TraceError::Died(tid)));
     assert!(waiter.has_missed());
     assert_eq!(waiter.any(), Ok(Some((tid, Event::Killed(libc::SIGKILL)))));
     assert_eq!(waiter.any(), Ok(None));
     assert!(!waiter.has_missed());
-    // The report was its parent's, too.
+    // The waiter has already reaped the child.
     assert!(sleeper.wait().is_err());
 }
 
 fn a_stop() {
-    let waiter = Waiter::new().expect("a waiter");
-    let mut sleeper = Command::new("sleep").arg("60").spawn().expect("sleep");
+    let waiter = Waiter::new().expect("cannot create the waiter");
+    let mut sleeper = Command::new("sleep").arg("60").spawn().expect("cannot start sleep");
     let tid = sleeper.id();
-    // Its program must have begun, or there is no page of it yet.
+    // Wait until the program runs, because none of its pages are mapped before that.
     let sleeps = || {
         let call = std::fs::read_to_string(format!("/proc/{tid}/syscall")).unwrap_or_default();
         call.split(' ').next() == Some(&libc::SYS_clock_nanosleep.to_string())
@@ -48,20 +48,20 @@ fn a_stop() {
     while !sleeps() {
         std::thread::yield_now();
     }
-    let task = Running::seize(tid, OPTIONS).expect("a tracee");
-    task.interrupt().expect("an interrupt");
-    let (task, event) = waiter.next(task).expect("a stop");
+    let task = Running::seize(tid, OPTIONS).expect("cannot attach to the child");
+    task.interrupt().expect("cannot interrupt the child");
+    let (task, event) = waiter.next(task).expect("the child did not stop");
     assert_eq!(event, Event::Stop(libc::SIGTRAP));
-    let area = HealingArea::find(tid).expect("room");
-    let mut remote = Remote::healing(&waiter, task, &area).expect("a thread");
-    signal::tkill(tid, libc::SIGSTOP).expect("a signal");
+    let area = HealingArea::find(tid).expect("no space for the healing area");
+    let mut remote = Remote::healing(&waiter, task, &area).expect("cannot prepare call injection");
+    signal::tkill(tid, libc::SIGSTOP).expect("cannot send SIGSTOP");
     for _ in 0..3 {
         assert_eq!(remote.call(libc::SYS_getpid, [0; 6]), Ok(Ok(u64::from(tid))));
     }
-    let task = remote.leave().expect("the thread").resume(Resume::Cont, 0).expect("a resumption");
-    let (task, event) = waiter.next(task).expect("a stop");
+    let task = remote.leave().expect("cannot restore the thread").resume(Resume::Cont, 0).expect("cannot resume the thread");
+    let (task, event) = waiter.next(task).expect("the child did not stop");
     assert_eq!((task.tid(), event), (tid, Event::Signal(libc::SIGSTOP)));
-    sleeper.kill().expect("a kill");
+    sleeper.kill().expect("cannot kill the child");
     assert_eq!(waiter.next(Running::attached(tid)), Err(TraceError::Died(tid)));
     assert!(sleeper.wait().is_err());
 }

@@ -1,7 +1,7 @@
-//! What the command line asks its agent, and what it hears, over the agent's socket.
+//! The protocol between the command line and the local agent, over the agent's Unix socket.
 //!
-//! Both sides first send a [`Greeting`]. Then the client asks one [`Request`] at a time and reads [`Response`]s up to
-//! the one that ends the request; only `Progress` does not.
+//! Both sides first send a [`Greeting`]. The client then sends one [`Request`] at a time and reads [`Response`]s until
+//! the final one. Every response except `Progress` is final.
 
 use std::time::Duration;
 
@@ -23,238 +23,237 @@ pub use report::{
     RotationReport, TokenInfo, WhyReport,
 };
 
-/// The version of these types. Both ends are the same binary, except while it is being replaced.
+/// Version of this protocol. Both ends are the same binary, except during an upgrade.
 pub const VERSION: u32 = 5;
 
-/// Before what a program has come home for, in the event that tells it.
+/// Text that precedes the reason in the event about a program that came home on its own. `homing ps` searches for it.
 pub const CAME_HOME: &str = "came home by itself, for ";
 
-/// The first frame each way; this type never changes.
+/// The first frame in each direction. This type must never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Greeting {
     /// [`VERSION`] of the sender.
     pub version: u32,
-    /// The sender's program version, for messages.
+    /// The sender's release version, for error messages.
     pub program: String,
 }
 
 impl Greeting {
-    /// What this binary says.
+    /// Returns the greeting of this binary.
     #[must_use]
     pub fn ours() -> Greeting {
         Greeting { version: VERSION, program: env!("CARGO_PKG_VERSION").into() }
     }
 }
 
-/// What a client wants.
+/// A request from a client to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Nodes, processes, flows, events; answered by `View`.
+    /// Requests the nodes, processes, flows and events. Reply: `View`.
     View {
-        /// Also the processes that are not in homing's care.
+        /// Whether to include unmanaged processes.
         all: bool,
     },
-    /// Start a run with the asking process, before it executes the user's program; answered by `Registered`.
+    /// Starts a run with the calling process, before it executes the user's program. Reply: `Registered`.
     Register {
-        /// Do not manage its descendants.
+        /// Whether to manage only this process, not its descendants.
         alone: bool,
     },
-    /// Move a process; answered by `Moved`, `Plan` or `Started`, with `Progress` before.
+    /// Migrates a process. Reply: `Moved`, `Plan` or `Started`, possibly preceded by `Progress`.
     Move(MoveRequest),
-    /// Where a process can move; answered by `Why`.
+    /// Asks where a process can migrate. Reply: `Why`.
     Why {
         /// The pid at home.
         pid: u32,
-        /// Only this node.
+        /// The only node to check, or `None` for all nodes.
         node: Option<String>,
     },
-    /// What happened since; answered by `Events`.
+    /// Requests the events after a cursor. Reply: `Events`.
     Events {
-        /// The number that the last answer gave; 0 for all that is kept.
+        /// The cursor from the previous reply, or 0 for all retained events.
         after: u64,
     },
-    /// Make a join token; answered by `Token`.
+    /// Creates a join token. Reply: `Token`.
     TokenCreate {
-        /// How long it holds.
+        /// How long the token is valid.
         ttl: Duration,
-        /// Whether its user becomes a server.
+        /// Whether the joining node becomes a Raft server.
         server: bool,
     },
-    /// The tokens that can be used; answered by `Tokens`.
+    /// Lists the valid join tokens. Reply: `Tokens`.
     TokenList,
-    /// Make a token useless; answered by `Revoked`.
+    /// Revokes a join token. Reply: `Revoked`.
     TokenRevoke {
-        /// Its id.
+        /// ID of the token.
         id: String,
     },
-    /// Remove a node from the cluster for good; answered by `Revoked`.
+    /// Removes a node from the cluster permanently. Reply: `Revoked`.
     NodeRevoke {
-        /// Whatever ends with it.
+        /// Whether to remove the node even if that terminates programs or jobs.
         now: bool,
-        /// Its name.
+        /// Name of the node.
         name: String,
     },
-    /// How agreement is; answered by `Raft`.
+    /// Requests the Raft status. Reply: `Raft`.
     RaftStatus,
-    /// Take this node out of the cluster for good, and end its agent; answered by `Revoked`.
+    /// Removes this node from the cluster permanently and stops its agent. Reply: `Revoked`.
     Leave,
-    /// Leave the run of a process where it is, or let it move by load again; answered by `Pinned`.
+    /// Pins the run of a process to its current node, or lets the load balancer migrate it again. Reply: `Pinned`.
     Pin {
         /// The pid at home.
         pid: u32,
-        /// Whether it stays.
+        /// True to pin, false to unpin.
         stays: bool,
     },
-    /// About submitted jobs; answered by `Job`.
+    /// A request about submitted jobs. Reply: `Job`.
     Job(JobRequest),
-    /// Let the asking process, which has registered, do no more at home than this while it is away; answered by
-    /// `Agreed`.
+    /// Confines the calling process, which must have registered, to this profile while it is away. Reply: `Ack`.
     Confine(Profile),
-    /// Have a node emptied, or used again; answered by `Agreed`.
+    /// Drains or undrains a node. Reply: `Ack`.
     Drain {
-        /// Its name.
+        /// Name of the node.
         node: String,
-        /// Whether it is to be empty.
+        /// True to drain, false to undrain.
         drains: bool,
     },
-    /// The owner wants this node's machine back; answered by `Agreed`.
+    /// Evicts all guest processes, because the machine's owner wants it back. Reply: `Ack`.
     Reclaim,
-    /// Where a program would start best; answered by `Best`.
+    /// Asks for the best nodes on which to start a program. Reply: `Best`.
     Best {
-        /// What it needs, if that is known.
+        /// Memory that the program needs, if known.
         memory_bytes: Option<u64>,
     },
-    /// Let no guests come to this node, or let them; answered by `Agreed`.
+    /// Blocks or unblocks new guest processes on this node. Reply: `Ack`.
     Block {
-        /// Whether they stay out.
+        /// True to block, false to unblock.
         blocks: bool,
     },
-    /// By which authority nodes know each other; answered by `Authority`.
+    /// Requests the state of the cluster's CA. Reply: `CaStatus`.
     Authority,
-    /// Have another authority take over; answered by `Agreed` as soon as it begins.
+    /// Starts a CA rotation. Reply: `Ack`, as soon as the rotation has started.
     Rotate,
-    /// Whether agents and wardens get through to the other nodes; answered by `Passages`.
+    /// Probes whether agent and warden traffic reaches the other nodes. Reply: `Connectivity`.
     Passages,
-    /// Which programs have the two ends of a pipe or a connection; answered by `Connections`.
+    /// Asks which programs hold the two ends of each pipe or connection. Reply: `Connections`.
     Connections,
-    /// Which of those ends have direct ways; answered by `LentEnds`.
+    /// Asks which of those ends are offloaded to direct channels. Reply: `OffloadedEnds`.
     LentEnds,
 }
 
-/// Which process goes where.
+/// A request to migrate a process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveRequest {
     /// The pid at home.
     pub pid: u32,
-    /// Where to.
+    /// The destination.
     pub to: Target,
-    /// Only check.
+    /// Whether to only check the migration without performing it.
     pub dry_run: bool,
-    /// Answer when the move is done, not when it began.
+    /// Whether to reply when the migration has completed, rather than when it has started.
     pub wait: bool,
 }
 
 /// A destination as the user names it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Target {
-    /// The process's home node, whichever it is.
+    /// The process's home node.
     Home,
-    /// This node.
+    /// The node with this name.
     Node(String),
 }
 
 impl Target {
-    /// Understands `home` and node names.
+    /// Parses `home` or a node name.
     #[must_use]
     pub fn parse(text: &str) -> Target {
         if text == "home" { Target::Home } else { Target::Node(text.into()) }
     }
 }
 
-/// What an agent answers.
+/// The agent's response to a [`Request`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Response {
-    /// To `View`.
+    /// Reply to `View`.
     View(Box<View>),
-    /// To `Register`.
+    /// Reply to `Register`.
     Registered {
         /// The mark that the process must apply to itself.
         mark: Mark,
         /// Why the process is not managed, if it is not.
         unmanaged: Option<String>,
     },
-    /// To `Move`, while it is under way.
+    /// Intermediate reply to `Move`, while the migration is in progress.
     Progress {
         /// Pre-copy round, from 1; 0 before the first.
         round: u32,
         /// Bytes sent so far.
         bytes_sent: u64,
     },
-    /// To `Move`: done.
+    /// Reply to `Move`: the migration has completed.
     Moved {
-        /// Where the process was.
+        /// The node that the process left.
         from: String,
-        /// In figures.
+        /// Statistics of the migration.
         report: MoveReport,
     },
-    /// To `Move`: the process is there already, nothing was done.
+    /// Reply to `Move`: the process is already at the destination, so nothing was done.
     AlreadyThere {
         /// The name of the node.
         at: String,
     },
-    /// To `Move` with `dry_run`: it would be done.
+    /// Reply to `Move` with `dry_run`: the migration would be possible.
     Plan(Plan),
-    /// To `Move` without `wait`: it began.
+    /// Reply to `Move` without `wait`: the migration has started.
     Started {
-        /// Where the process is.
+        /// The node where the process is.
         from: String,
-        /// Where it goes.
+        /// The destination node.
         to: String,
     },
-    /// To `Why`.
+    /// Reply to `Why`.
     Why(WhyReport),
-    /// To `Events`.
+    /// Reply to `Events`.
     Events {
-        /// Oldest first.
+        /// The events, oldest first.
         events: Vec<LoggedEvent>,
-        /// What to ask after the next time.
+        /// Cursor to pass as `after` in the next request.
         next: u64,
     },
-    /// To `TokenCreate`.
+    /// Reply to `TokenCreate`.
     Token {
         /// The token, shown once.
         token: String,
-        /// The address that a joiner dials.
+        /// The address that the joining node connects to.
         addr: String,
     },
-    /// To `TokenList`.
+    /// Reply to `TokenList`.
     Tokens(Vec<TokenInfo>),
-    /// To `TokenRevoke`, `NodeRevoke` and `Leave`.
+    /// Reply to `TokenRevoke`, `NodeRevoke` and `Leave`.
     Revoked,
-    /// To `RaftStatus`.
+    /// Reply to `RaftStatus`.
     Raft(Box<RaftReport>),
-    /// To `Pin`.
+    /// Reply to `Pin`.
     Pinned {
-        /// Where the process is.
+        /// The node where the process is.
         at: String,
     },
-    /// To anything.
+    /// Reply to any request that failed.
     Failed(Failure),
-    /// To `Job`.
+    /// Reply to `Job`.
     Job(JobResponse),
-    /// To `Confine`, `Drain`, `Reclaim` and `Block`: it is to be so.
+    /// Reply to `Confine`, `Drain`, `Reclaim`, `Block` and `RotateCa`: the request was accepted.
     Agreed,
-    /// To `Best`.
+    /// Reply to `Best`.
     Best {
-        /// By their names, best first; none if nobody has room.
+        /// Node names, best first. Empty if no node has capacity.
         nodes: Vec<String>,
     },
-    /// To `Authority`.
+    /// Reply to the `CaStatus` request.
     Authority(AuthorityReport),
-    /// To `Passages`.
+    /// Reply to the `Connectivity` request.
     Passages(Passages),
-    /// To `Connections`.
+    /// Reply to the `Connections` request.
     Connections(Vec<Connection>),
-    /// To `LentEnds`: their inodes at each home.
+    /// Reply to `OffloadedEnds`: the inode numbers of those ends, for each home.
     LentEnds(Vec<(String, Vec<u64>)>),
 }

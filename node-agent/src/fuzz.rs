@@ -1,5 +1,5 @@
-//! Hostile bytes for an agent: from other agents, from users at its socket, from its wardens, in its files, from
-//! `/proc`.
+//! Fuzz tests for an agent's inputs: messages from other agents, from users at its socket and from its wardens, its
+//! files, and `/proc`.
 
 use std::time::Duration;
 
@@ -194,7 +194,7 @@ fn hello() -> Hello {
     Hello { member: member(1), machine, members: vec![member(2), member(3)], signs: true }
 }
 
-/// What an agent does with a report before anything of it is shown.
+/// Processes a report the way an agent does before displaying it.
 fn show(report: &Report) {
     let known = view::Known {
         id: process().home,
@@ -211,7 +211,7 @@ fn show(report: &Report) {
     assert!(shown.moves.iter().all(|one| one.percent().is_none_or(|percent| percent < 100)));
 }
 
-/// Lists whose elements are short on the wire and long in memory, which chance seldom makes long enough.
+/// Covers long lists whose elements are small on the wire but large in memory, which random inputs rarely produce.
 #[test]
 fn the_longest_messages_have_room_when_they_are_decoded() {
     let refusals = vec![Refusal::NotHome; ITEMS_MAX];
@@ -426,7 +426,7 @@ fn lists_of_members() {
     };
     let words: &[&[u8]] = &[b"\"", b"[", b"{", b"null", b"1e999", b"\\u0000"];
     target!("members").valid(valid).words(words).run(|input| {
-        // What errors say has words of the input in it.
+        // Classify the error, because its text quotes the input.
         let rows = serde_json::from_slice(input).map_err(|error| error.classify());
         Outcome::of(&rows.map(|rows| Members::of(rows).iter().count().min(3)))
     });

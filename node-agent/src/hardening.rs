@@ -1,4 +1,4 @@
-//! What agents and wardens give up: keys and the memory of programs pass through them.
+//! Process hardening for agents and wardens, which handle keys and the memory of programs.
 
 use migration::sys::{Errno, confine, spawn};
 
@@ -6,25 +6,25 @@ use migration::sys::{Errno, confine, spawn};
 /// before the process opens any descriptor.
 ///
 /// # Errors
-/// The kernel's.
+/// The `errno` of the failed system call.
 pub(crate) fn close_inherited() -> Result<(), Errno> {
     spawn::close_others(&[0, 1, 2])
 }
 
-/// Nobody but root reads the agent's memory, and no core file is written of it. It keeps all else, since what it starts
-/// for users inherits the rest.
+/// Makes the agent non-dumpable, so that only root can read its memory and no core file is written. Nothing else is
+/// restricted, because the programs that it starts for users would inherit the restrictions.
 ///
 /// # Errors
-/// The kernel's.
+/// The `errno` of the failed system call.
 pub(crate) fn of_agent() -> Result<(), Errno> {
     confine::not_dumpable()
 }
 
-/// The same for a warden, which starts nothing but processes of its family: it gains no rights any more either, and no
-/// core file is written of what it starts.
+/// Makes a warden non-dumpable. A warden starts only processes of its family, so it also sets `no_new_privs` and
+/// disables core files for its children.
 ///
 /// # Errors
-/// The kernel's.
+/// The `errno` of the failed system call.
 pub(crate) fn of_warden() -> Result<(), Errno> {
     confine::not_dumpable()?;
     confine::no_new_privileges()?;

@@ -1,4 +1,4 @@
-//! Decides: the agent, the wardens, the command line.
+//! The node agent and the `homing` command line, which also starts the wardens.
 #![forbid(unsafe_code)]
 
 pub mod agent;

@@ -1,4 +1,4 @@
-//! Who belongs to the cluster, as this node knows it: a list that grows by what members tell each other.
+//! This node's list of cluster members, which grows as members exchange their lists.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,31 +15,32 @@ use crate::agent::identity::Presence;
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Derived from its key, never reused.
+    /// The node's ID, which is derived from its key and never reused.
     pub id: NodeId,
-    /// Its name in the cluster.
+    /// The node's name in the cluster.
     pub name: String,
-    /// Where its agent listens (UDP).
+    /// UDP address of the node's agent.
     pub addr: SocketAddr,
 }
 
-/// The other nodes of the cluster, by id.
+/// The other nodes of the cluster, by ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     known: BTreeMap<NodeId, Member>,
-    /// Which machines they were when they were last heard.
+    /// The machine that each member last identified itself as.
     seen: BTreeMap<NodeId, Presence>,
-    /// Where else they may be reached by their own word, the newest last.
+    /// Alternative addresses that each member reported itself or was seen at, newest last.
     also: BTreeMap<NodeId, Vec<SocketAddr>>,
-    /// The same by the word of others, which must not make room for itself among theirs.
+    /// Alternative addresses that other nodes reported. They are kept separately so that they cannot displace a
+    /// member's own.
     said: BTreeMap<NodeId, Vec<SocketAddr>>,
 }
 
 impl Members {
-    /// Reads the list from the state directory; an absent one is empty.
+    /// Reads the list from the state directory. A missing file gives an empty list.
     ///
     /// # Errors
-    /// When the file is there but unusable.
+    /// If the file exists but cannot be read or parsed.
     pub fn load(path: &Path) -> Result<Members, ConfigError> {
         Ok(Members::of(config::read_json(path)?.unwrap_or_default()))
     }
@@ -55,10 +56,10 @@ impl Members {
         members
     }
 
-    /// Writes the list.
+    /// Writes the list to `path`.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// If the file cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), ConfigError> {
         let row = |member: &Member| Row {
             id: node_id_to_hex(member.id),
@@ -70,9 +71,9 @@ impl Members {
         config::write_json(path, &self.known.values().map(row).collect::<Vec<_>>())
     }
 
-    /// Takes in what another node says about `member`; true if that was news.
+    /// Adds or updates a member from another node's report. Returns whether anything changed.
     ///
-    /// A known node's name changes by its certificate alone; its address follows the latest word.
+    /// The name of a known node changes only through its certificate; its address follows the latest report.
     pub fn learn(&mut self, member: Member) -> bool {
         let room = self.known.len() < MEMBERS_MAX;
         match self.known.entry(member.id) {
@@ -90,7 +91,7 @@ impl Members {
         }
     }
 
-    /// Strikes a node off the list; true if it was on it.
+    /// Removes a node from the list. Returns whether it was a member.
     pub fn forget(&mut self, id: NodeId) -> bool {
         self.seen.remove(&id);
         self.also.remove(&id);
@@ -98,21 +99,21 @@ impl Members {
         self.known.remove(&id).is_some()
     }
 
-    /// Keeps in mind where else a member may be reached, as it says itself or was seen.
+    /// Records an alternative address that a member reported itself or was seen at.
     pub fn may_be_at(&mut self, id: NodeId, addr: SocketAddr) {
         if self.known.get(&id).is_some_and(|member| member.addr != addr) {
             keep(self.also.entry(id).or_default(), addr);
         }
     }
 
-    /// The same as others say it, who may have old news, or lie.
+    /// Records an alternative address that another node reported, which may be stale or forged.
     pub fn is_said_at(&mut self, id: NodeId, addr: SocketAddr) {
         if self.known.get(&id).is_some_and(|member| member.addr != addr) {
             keep(self.said.entry(id).or_default(), addr);
         }
     }
 
-    /// Where a member may be besides where it says that it is: first by its own word, and each time the newest first.
+    /// Iterates over a member's alternative addresses: first its own, then those from other nodes, each newest first.
     fn elsewhere(&self, id: NodeId) -> impl DoubleEndedIterator<Item = SocketAddr> {
         let own = self.also.get(&id).map_or(&[][..], Vec::as_slice);
         let said = self.said.get(&id).map_or(&[][..], Vec::as_slice);
@@ -120,14 +121,14 @@ impl Members {
         own.iter().rev().chain(said).copied()
     }
 
-    /// Where to dial a member: first where it says that it is, then where it may be.
+    /// Returns the addresses at which to dial a member: its advertised address, then the alternatives.
     #[must_use]
     pub fn ways(&self, id: NodeId) -> Vec<SocketAddr> {
         let told = self.known.get(&id).map(|member| member.addr);
         told.into_iter().chain(self.elsewhere(id).filter(|addr| Some(*addr) != told)).collect()
     }
 
-    /// Keeps in mind which machine a member is; true if that was news.
+    /// Records which machine a member runs on. Returns whether that changed.
     pub(crate) fn saw(&mut self, id: NodeId, presence: Presence) -> bool {
         let is_news = self.known.contains_key(&id) && self.seen.get(&id) != Some(&presence);
         if is_news {
@@ -136,37 +137,37 @@ impl Members {
         is_news
     }
 
-    /// Which machine a member was when it was last heard.
+    /// Returns the machine that a member last identified itself as.
     pub(crate) fn presence(&self, id: NodeId) -> Option<&Presence> {
         self.seen.get(&id)
     }
 
-    /// Corrects a name by the one in the member's certificate.
+    /// Sets a member's name to the one in its certificate.
     pub fn certify(&mut self, id: NodeId, name: &str) {
         if let Some(known) = self.known.get_mut(&id) {
             name.clone_into(&mut known.name);
         }
     }
 
-    /// The member of this name.
+    /// Returns the member with this name.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<&Member> {
         self.known.values().find(|member| member.name == name)
     }
 
-    /// The member of this id.
+    /// Returns the member with this ID.
     #[must_use]
     pub fn get(&self, id: NodeId) -> Option<&Member> {
         self.known.get(&id)
     }
 
-    /// All, in a stable order.
+    /// Iterates over all members, in a stable order.
     pub fn iter(&self) -> impl Iterator<Item = &Member> {
         self.known.values()
     }
 }
 
-/// Puts an address behind those that are known, and forgets the oldest.
+/// Appends an address to the list, and drops the oldest one if the list is full.
 fn keep(known: &mut Vec<SocketAddr>, addr: SocketAddr) {
     known.retain(|former| *former != addr);
     known.push(addr);
@@ -175,13 +176,13 @@ fn keep(known: &mut Vec<SocketAddr>, addr: SocketAddr) {
     }
 }
 
-/// All 64 digits of an id.
+/// Formats a node ID as 64 hexadecimal digits.
 #[must_use]
 pub fn node_id_to_hex(id: NodeId) -> String {
     id.0.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// An id from its 64 digits.
+/// Parses a node ID from 64 hexadecimal digits.
 #[must_use]
 pub fn node_id_from_hex(text: &str) -> Option<NodeId> {
     let mut id = [0; 32];
@@ -194,20 +195,20 @@ pub fn node_id_from_hex(text: &str) -> Option<NodeId> {
     Some(NodeId(id))
 }
 
-/// A member as it stands in the file.
+/// A member as it is stored in the file.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Row {
     id: String,
     name: String,
     addr: SocketAddr,
-    /// Versions that know nothing of it leave it out.
+    /// The member's last known machine. Older versions omit this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     seen: Option<Presence>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     also: Vec<SocketAddr>,
 }
 
-/// Other addresses of one member, by its own word and by that of others.
+/// Maximum number of alternative addresses per member, separately for its own and for those from other nodes.
 const ALSO_MAX: usize = 4;
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! What service managers such as systemd expect of an agent. What they must not end with it is [out of their reach](machine::group).
+//! Integration with service managers such as systemd. Processes that must survive the agent are [moved out of its
+//! cgroup](machine::group).
 
 use std::env;
 use std::io;
@@ -9,10 +10,10 @@ use std::thread;
 
 use migration::arrive::groups;
 
-/// Tells the manager that the agent serves, as sd_notify(3) does: one of `Type=notify` waits for it.
+/// Notifies the service manager that the agent is ready, as sd_notify(3) does. A `Type=notify` unit waits for this.
 ///
 /// # Errors
-/// When the manager has named a socket and cannot be told.
+/// If `NOTIFY_SOCKET` is set but the notification cannot be sent.
 pub(crate) fn tell_ready() -> io::Result<()> {
     let Some(socket) = env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
     let address = match socket.as_bytes().strip_prefix(b"@") {

@@ -1,6 +1,7 @@
-//! What this machine can really do for moves: a process of its own tries it once, by the hidden verb `trial`.
+//! Migration self-test: a separate process, the hidden verb `trial`, tests whether migration really works on this
+//! machine.
 //!
-//! An agent has it done beside its start, and a node that cannot build bodies says so before anybody waits for one.
+//! An agent runs it in the background at startup, so that a node that cannot restore bodies refuses offers immediately.
 
 use std::fs;
 use std::path::Path;
@@ -20,27 +21,27 @@ use crate::api::Reason;
 use crate::doctor::Check;
 use crate::hardening;
 
-/// What stands in the way, with what to do about it.
+/// The problems that the self-test found, with their fixes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Obstacles {
-    /// Programs of this machine cannot leave it.
+    /// Why programs cannot migrate away from this machine, if they cannot.
     pub leaving: Option<Reason>,
-    /// No bodies can be built here.
+    /// Why bodies cannot be restored on this machine, if they cannot.
     pub coming: Option<Reason>,
 }
 
-/// What an agent knows of it. As long as nothing was found out, nothing stands in the way.
+/// The agent's latest self-test result. Until there is one, no obstacles are assumed.
 #[derive(Debug, Default)]
 pub struct Known(Mutex<Obstacles>);
 
 impl Known {
-    /// As it was found last.
+    /// Returns the result of the last self-test.
     #[must_use]
     pub fn get(&self) -> Obstacles {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Has it found out by this program, again and again as long as something stands in the way: it may be mended.
+    /// Runs the self-test with `program`, and repeats it as long as it finds obstacles, since they may get fixed.
     pub async fn keep_finding_out(&self, program: &Path) {
         loop {
             let found = find_out(tokio::process::Command::from(command(program))).await;
@@ -64,7 +65,8 @@ impl Known {
     }
 }
 
-/// What the process says; nothing if there is none, or none that says anything: then only moves can tell.
+/// Runs the self-test process and parses its output. Returns `None` if it cannot start or prints no result; only real
+/// migrations will then reveal problems.
 async fn find_out(mut command: tokio::process::Command) -> Option<Obstacles> {
     let output = command.kill_on_drop(true).output();
     let output = tokio::time::timeout(TIME_MAX, output).await.ok()?.ok()?;
@@ -77,7 +79,8 @@ fn command(program: &Path) -> Command {
     command
 }
 
-/// What `homing doctor` says of it, if root asks: nobody else can try. `program` is `homing` itself.
+/// Runs the self-test for `homing doctor`. It needs root, so other users get no checks. `program` is the `homing`
+/// binary.
 #[must_use]
 pub fn checks(program: &Path) -> Vec<Check> {
     if !rustix::process::geteuid().is_root() {
@@ -86,10 +89,10 @@ pub fn checks(program: &Path) -> Vec<Check> {
     let output = command(program).output().ok();
     let found = output.and_then(|output| serde_json::from_slice::<Obstacles>(&output.stdout).ok());
     let Some(Obstacles { leaving, coming }) = found else {
-        let fix = "run `homing trial` as root and see what it says";
-        return vec![Check::fail("trial", "the smallest program cannot be moved for a trial", fix)];
+        let fix = "run `homing trial` as root and check its output";
+        return vec![Check::fail("trial", "the migration self-test produced no result", fix)];
     };
-    [("leaving", leaving, "programs can leave"), ("coming", coming, "bodies can be built")]
+    [("leaving", leaving, "programs can migrate away from this machine"), ("coming", coming, "guest processes can be restored on this machine")]
         .map(|(name, obstacle, well)| match obstacle {
             None => Check::ok(name, well),
             Some(Reason { text, fix }) => Check::fail(name, text, fix.unwrap_or_default()),
@@ -97,13 +100,13 @@ pub fn checks(program: &Path) -> Vec<Check> {
         .into()
 }
 
-/// The verb: tries it, and prints what stands in the way as JSON.
+/// Runs the verb `trial`: performs the self-test and prints the obstacles as JSON.
 ///
 /// # Errors
-/// When this process cannot become what a warden is.
+/// If this process cannot apply a warden's hardening.
 pub fn main() -> Result<(), Failure> {
-    let failed = |error| Failure::new(ExitCode::Failed, "cannot try to move a program", error);
-    // For those that work here.
+    let failed = |error| Failure::new(ExitCode::Failed, "cannot run the migration self-test", error);
+    // Run at the lowest priority, so as not to slow down the node's programs.
     let _ = rustix::process::setpriority_process(None, LAST);
     hardening::of_warden().map_err(failed)?;
     let groups = Groups::of_family(NodeId([0; 32]), MEMORY_BYTES, 0);
@@ -118,7 +121,7 @@ pub fn main() -> Result<(), Failure> {
 
 fn obstacles(Trial { leaves, comes, is_text_protected }: Trial) -> Obstacles {
     let hardened = is_text_protected.then(|| Reason {
-        text: "the kernel lets nobody write to the code of programs, which moves need".into(),
+        text: "the kernel forbids writing to the code of other processes, which migration requires".into(),
         fix: Some("boot with proc_mem.force_override=ptrace".into()),
     });
     let reason =
@@ -127,35 +130,35 @@ fn obstacles(Trial { leaves, comes, is_text_protected }: Trial) -> Obstacles {
         leaving: hardened
             .clone()
             .or(leaves.err().map(|text| reason(text, "programs cannot leave this machine"))),
-        coming: hardened.or(comes.err().map(|text| reason(text, "it cannot build bodies"))),
+        coming: hardened.or(comes.err().map(|text| reason(text, "this machine cannot restore guest processes"))),
     }
 }
 
-/// What is to be done where a step fails that only some kernels and containers refuse.
+/// Returns the suggested fix for a step that only some kernels and containers refuse.
 fn remedy() -> &'static str {
-    // Only such kernels have the file.
+    // This file exists only in kernels with `CONFIG_CHECKPOINT_RESTORE`.
     if !Path::new("/proc/sys/kernel/ns_last_pid").exists() {
         return "use a kernel with CONFIG_CHECKPOINT_RESTORE";
     }
     if fs::read_to_string("/proc/sys/user/max_user_namespaces").is_ok_and(|max| max.trim() == "0") {
         return "sysctl -w user.max_user_namespaces=15000";
     }
-    "see the other checks of `homing doctor` there"
+    "see the other checks of `homing doctor` on that machine"
 }
 
-/// How agents start it.
+/// The hidden verb that runs the self-test.
 pub const TRIAL_VERB: &str = "trial";
 
-/// It takes a tenth of a second on an idle machine.
+/// Timeout for the self-test, which takes a tenth of a second on an idle machine.
 const TIME_MAX: Duration = Duration::from_secs(60);
 
-/// After a trial that has failed.
+/// Delay before a failed self-test is repeated.
 const AGAIN_AFTER: Duration = Duration::from_secs(30);
 
-/// More than the smallest program needs.
+/// Memory limit of the self-test's cgroup; more than its minimal program needs.
 const MEMORY_BYTES: u64 = 64 << 20;
 
-/// As `nice` counts it.
+/// The lowest scheduling priority, as a nice value.
 const LAST: i32 = 19;
 
 #[cfg(test)]
@@ -171,7 +174,7 @@ mod tests {
         let found = obstacles(Trial { comes: Err("cannot make /proc the root".into()), ..passed });
         assert_eq!(found.leaving, None);
         let Reason { text, fix } = found.coming.unwrap();
-        assert_eq!(text, "it cannot build bodies: cannot make /proc the root");
+        assert_eq!(text, "this machine cannot restore guest processes: cannot make /proc the root");
         assert!(fix.is_some());
     }
 

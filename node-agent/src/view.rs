@@ -1,4 +1,4 @@
-//! Makes the view that `ps`, `nodes` and `top` show out of what the nodes report.
+//! Builds the view that `ps`, `nodes` and `top` display from the nodes' reports.
 
 use std::collections::{HashMap, HashSet};
 
@@ -7,26 +7,26 @@ use tui::model::{Flow, LoggedEvent, Node, NodeState, Process, ProcessState, VIEW
 
 use crate::agent::protocol::{BodySample, NodeSample, Report};
 
-/// What an agent knows of one node.
+/// An agent's information about one node, the input to [`build`].
 #[derive(Clone, Debug)]
 pub struct Known<'a> {
-    /// The node.
+    /// Node ID.
     pub id: NodeId,
-    /// Its name.
+    /// Node name.
     pub name: &'a str,
-    /// Whether it answers.
+    /// Reachability of the node.
     pub state: NodeState,
-    /// Round trip; `None` for the agent's own node.
+    /// Round-trip time; `None` for the agent's own node.
     pub rtt_ms: Option<f32>,
-    /// When it was last heard of, in milliseconds since 1970-01-01 UTC.
+    /// Time of the last message from the node, in milliseconds since 1970-01-01 UTC.
     pub last_seen_unix_ms: Option<u64>,
-    /// Its load once a second, newest last.
+    /// CPU load, sampled once a second, newest last.
     pub load_history: Vec<f32>,
-    /// The last report; `None` if none ever came.
+    /// The node's latest report; `None` if it has not sent one.
     pub report: Option<&'a Report>,
 }
 
-/// Joins the reports. Home knows who is where, the guest knows what the body uses there.
+/// Merges the nodes' reports into a view. A process's location comes from its home, its resource usage from its guest.
 #[must_use]
 pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[Known<'_>], events: Vec<LoggedEvent>) -> View {
     let names: HashMap<NodeId, &str> = nodes.iter().map(|node| (node.id, node.name)).collect();
@@ -35,7 +35,8 @@ pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[Known<'_>], events: Vec<L
         .flat_map(|(_, report)| &report.bodies)
         .filter_map(|body| Some(((*names.get(&body.family.home)?, body.pid), body)))
         .collect();
-    // The first one is the node whose view it is. What it cannot reach is lost to its own processes, and not to others.
+    // The first node is the one that builds the view. A node that only it cannot reach counts as lost for its own
+    // processes, but not for those of other homes.
     let own = nodes.first().map(|node| node.name);
     let is_lost = |process: &Process| {
         nodes.iter().filter(|node| node.name == process.at).any(|node| match node.state {
@@ -45,7 +46,7 @@ pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[Known<'_>], events: Vec<L
         })
     };
     let processes = reports()
-        // A node has a say about the processes at home there, and about no others.
+        // Trust a node's report only for processes whose home is that node.
         .flat_map(|(node, report)| report.processes.iter().filter(|process| process.home == node.name))
         .map(|process| complete(process.clone(), &bodies, is_lost(process)))
         .take(PROCESSES_MAX)
@@ -65,7 +66,7 @@ pub fn build(cluster: &str, now_unix_ms: u64, nodes: &[Known<'_>], events: Vec<L
     }
 }
 
-/// Adds up flows of one kind between the same two nodes.
+/// Sums flows of the same kind between the same two nodes.
 #[must_use]
 pub fn add_up(flows: impl IntoIterator<Item = Flow>) -> Vec<Flow> {
     let mut sums: Vec<Flow> = Vec::new();
@@ -82,7 +83,7 @@ pub fn add_up(flows: impl IntoIterator<Item = Flow>) -> Vec<Flow> {
     sums
 }
 
-/// Without its last processes, if it would be too long for a message with them.
+/// Drops processes from the end of the view until it fits into one message.
 #[must_use]
 pub fn fitted(mut view: View) -> View {
     let mut bytes = Vec::new();
@@ -96,7 +97,7 @@ pub fn fitted(mut view: View) -> View {
     }
 }
 
-/// Cuts a command to what a table or a frame has room for.
+/// Truncates a command line to `COMMAND_CHARS_MAX` characters, so that it fits in a table or a frame.
 #[must_use]
 pub fn shorten(command: &str) -> String {
     command.chars().take(COMMAND_CHARS_MAX).collect()
@@ -139,16 +140,16 @@ fn row(node: &Known<'_>) -> Node {
     }
 }
 
-/// Processes in one view.
+/// Maximum number of processes in a view.
 pub const PROCESSES_MAX: usize = 1500;
 
-/// Pairs of nodes with traffic in one view.
+/// Maximum number of flows between nodes in a view.
 const FLOWS_MAX: usize = 1000;
 
-/// Moves in one view.
+/// Maximum number of migrations in a view.
 const MOVES_MAX: usize = 500;
 
-/// Characters of a command line that a view carries.
+/// Maximum length of a command line in a view, in characters.
 const COMMAND_CHARS_MAX: usize = 200;
 
 #[cfg(test)]

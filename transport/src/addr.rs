@@ -1,4 +1,4 @@
-//! Who is who on the wire: nodes, processes, epochs, warden keys.
+//! Identifiers used on the wire: node IDs, process IDs, epochs and warden key hashes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,67 +6,68 @@ use std::str::FromStr;
 use ring::digest;
 use serde::{Deserialize, Serialize};
 
-/// A node of the cluster: the SHA-256 of its certificate's public key (SubjectPublicKeyInfo, DER).
+/// A node ID: the SHA-256 of the public key in the node's certificate (SubjectPublicKeyInfo, DER).
 ///
-/// A renewed certificate over the same key keeps the id; a name can be given again, an id cannot.
+/// A certificate that is renewed with the same key keeps the ID. Node names can be reused; IDs cannot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub [u8; 32]);
 
 impl NodeId {
-    /// The id of the node that holds this public key.
+    /// Returns the ID of the node that has this public key.
     #[must_use]
     pub fn of_public_key(subject_public_key_info_der: &[u8]) -> NodeId {
         NodeId(sha256(subject_public_key_info_der))
     }
 
-    /// All 64 hexadecimal digits, as [`FromStr`] reads them.
+    /// Formats the ID as 64 hexadecimal digits, the form that [`FromStr`] parses.
     #[must_use]
     pub fn to_hex(self) -> String {
         to_hex(&self.0)
     }
 }
 
-/// The SHA-256 of a warden's certificate, exchanged in offer and accept over the agents' connection.
+/// The SHA-256 of a warden's certificate. The agents exchange it when they offer and accept a migration.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyHash(pub [u8; 32]);
 
 impl KeyHash {
-    /// The hash of a warden's certificate.
+    /// Computes the hash of a warden's certificate.
     #[must_use]
     pub fn of_certificate(certificate_der: &[u8]) -> KeyHash {
         KeyHash(sha256(certificate_der))
     }
 }
 
-/// A process of the cluster: unique for all time, since a pid of one home is reused only with another start time.
+/// A cluster-wide process ID. It is never reused, because a recycled PID on the same home has a different start time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProcessId {
     /// The home node.
     pub home: NodeId,
-    /// The pid in the home node's pid namespace.
+    /// The PID in the home node's PID namespace.
     pub pid: u32,
     /// Start time in clock ticks since boot, field 22 of `/proc/PID/stat`.
     pub start_ticks: u64,
 }
 
-/// The number of a residence. Home alone grants epochs, each larger than all before it, none ever reused.
+/// The number of one placement of a family on a node. Only home grants epochs; they strictly increase and are never
+/// reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch(pub u64);
 
 impl Epoch {
-    /// The epoch that home grants after this one.
+    /// Returns the epoch that home grants after this one.
     #[must_use]
     pub fn next(self) -> Epoch {
         Epoch(self.0 + 1)
     }
 }
 
-/// A text that is not an id or a key hash.
+/// Error for a string that is not a valid node ID or key hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not 64 hexadecimal digits")]
+#[error("expected 64 hexadecimal digits")]
 pub struct NotHex;
 
-/// Reads all 64 hexadecimal digits.
+/// Parses exactly 64 hexadecimal digits.
 impl FromStr for NodeId {
     type Err = NotHex;
 
@@ -75,7 +76,7 @@ impl FromStr for NodeId {
     }
 }
 
-/// Reads all 64 hexadecimal digits.
+/// Parses exactly 64 hexadecimal digits.
 impl FromStr for KeyHash {
     type Err = NotHex;
 
@@ -84,7 +85,7 @@ impl FromStr for KeyHash {
     }
 }
 
-/// The first eight hexadecimal digits: enough to tell nodes apart in a message.
+/// Prints the first eight hexadecimal digits, which is enough to distinguish nodes in a message.
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&to_hex(&self.0[..4]))
@@ -97,7 +98,7 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// All 64 hexadecimal digits, as it stands on a warden's command line.
+/// Prints all 64 hexadecimal digits, the form used on a warden's command line.
 impl fmt::Display for KeyHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&to_hex(&self.0))
@@ -126,7 +127,7 @@ pub(crate) fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Exactly `N` bytes from `2 * N` hexadecimal digits of either case.
+/// Decodes exactly `N` bytes from `2 * N` hexadecimal digits of either case.
 pub(crate) fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let digits = text.as_bytes();
     if digits.len() != 2 * N {

@@ -1,33 +1,33 @@
-//! What a stream is for: its first byte.
+//! Stream types. The first byte of a stream identifies its channel.
 
 use std::fmt;
 
-/// The purpose of a stream, told by its first byte; zero and unknown bytes are refused with
-/// [`CODE_UNKNOWN_CHANNEL`](crate::endpoint::CODE_UNKNOWN_CHANNEL), and the connection lives on.
+/// The purpose of a stream, identified by its first byte. A stream that starts with zero or an unknown byte is reset
+/// with [`CODE_UNKNOWN_CHANNEL`](crate::endpoint::CODE_UNKNOWN_CHANNEL); the connection stays open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Channel {
-    /// Requests from agent to agent, and the one exchange of a joiner.
+    /// Requests between agents, and the single exchange with a joining node.
     Agent = 1,
-    /// The forwarded calls of one body thread, in order.
+    /// The forwarded system calls of one body thread, in order.
     Calls = 2,
-    /// The handoff between two wardens.
+    /// Migration control messages between two wardens.
     Control = 3,
-    /// Memory of a body.
+    /// Memory pages of a migrating process.
     Pages = 4,
-    /// What the cluster agrees on: from server to server, and between servers and those that follow.
+    /// Consensus traffic: between Raft servers, and between them and the nodes that follow the replicated state.
     Cluster = 5,
-    /// One connection of programs, from relay to relay.
+    /// One program connection to a port, carried between two relays.
     Ports = 6,
 }
 
-/// A first byte that names no channel.
+/// Error for a first byte that is not a channel number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no channel has the number {0}")]
+#[error("unknown channel number {0}")]
 pub struct UnknownChannel(pub u8);
 
 impl Channel {
-    /// Every channel, in the order of their numbers.
+    /// All channels, in numerical order.
     pub const ALL: &[Channel] =
         &[Channel::Agent, Channel::Calls, Channel::Control, Channel::Pages, Channel::Cluster, Channel::Ports];
 }

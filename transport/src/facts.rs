@@ -1,39 +1,39 @@
-//! What one side of a connection tells the other about itself, each fact under a name of its own.
+//! Named capabilities that one side of a connection advertises to the other.
 //!
-//! Messages cannot grow, since an earlier version would not understand them; this list can. Whoever reads it skips the
-//! names that he does not know, and does without those that are missing. So a new message, or one with a new content, needs
-//! no new version of a protocol: it is sent to those who name it.
+//! Messages cannot gain fields, because older versions could not decode them, but this list can grow. A reader skips
+//! names that it does not know and tolerates missing ones. A new or extended message therefore needs no new protocol
+//! version: it is sent only to peers that advertise it.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::wire;
 
-/// All that is told.
+/// A list of named values, such as the capabilities that a peer advertises.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts(Vec<Fact>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Fact {
     name: String,
-    /// An encoded value, whose type belongs to the name for good.
+    /// The encoded value. The type for a given name must never change.
     #[serde(with = "crate::wire::bytes")]
     value: Vec<u8>,
 }
 
 impl Facts {
-    /// Adds a fact; one that is too long for a message is left out.
+    /// Adds a named value. A value that is too long for a message is omitted with a warning.
     #[must_use]
     pub fn with(mut self, name: &str, value: &impl Serialize) -> Facts {
         let mut bytes = Vec::new();
         match wire::encode(value, &mut bytes) {
             Ok(()) => self.0.push(Fact { name: name.to_owned(), value: bytes }),
-            Err(error) => tracing::warn!("{name} is not told to others: {error}"),
+            Err(error) => tracing::warn!("cannot advertise {name} to peers: {error}"),
         }
         self
     }
 
-    /// The value of this name, if one was told that can be read.
+    /// Returns the value with this name, or `None` if it is missing or cannot be decoded.
     #[must_use]
     pub fn get<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
         let fact = self.0.iter().find(|fact| fact.name == name)?;

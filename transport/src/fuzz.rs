@@ -1,4 +1,4 @@
-//! Hostile bytes for everything here that decodes: frames, the messages of joining, tokens, certificates, addresses.
+//! Fuzz tests for all decoders of this crate: frames, join messages, tokens, certificates and IDs.
 
 use std::fmt::Debug;
 use std::io;
@@ -42,7 +42,7 @@ fn authority() -> Authority {
     Authority::create("lab", SystemTime::now()).unwrap()
 }
 
-/// Brings at most so many bytes at a time.
+/// A reader that returns at most `chunk_bytes` bytes per read.
 struct Pieces<'a> {
     rest: &'a [u8],
     bytes: usize,
@@ -63,7 +63,7 @@ impl AsyncRead for Pieces<'_> {
 
 type Heard = (Vec<(JoinRefusal, Bytes)>, Result<(), String>);
 
-/// Every frame up to the end of the stream or the first error.
+/// Reads all frames until the end of the stream or the first error.
 fn frames(stream: &[u8], bytes: usize) -> Heard {
     let reading = async {
         let mut reader = Reader::new(Pieces { rest: stream, bytes });
@@ -85,7 +85,7 @@ fn frames(stream: &[u8], bytes: usize) -> Heard {
     };
     match pin!(reading).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(heard) => heard,
-        Poll::Pending => panic!("the stream never lets its reader wait"),
+        Poll::Pending => panic!("the in-memory stream must never return Pending"),
     }
 }
 
@@ -196,7 +196,7 @@ fn signing_requests_of_joiners() {
         let signed = authority.sign(request, "bravo", now).map(|pem| {
             let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
             let node = NodeCertificate::parse(&certificate).unwrap();
-            assert_eq!(node.name, "bravo", "whatever the request asks for");
+            assert_eq!(node.name, "bravo", "the name must not depend on the signing request");
         });
         Outcome::of(&signed)
     });

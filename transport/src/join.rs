@@ -1,4 +1,4 @@
-//! Joining a cluster: one question and one answer on a connection of its own.
+//! Joining a cluster: one request and one reply on a dedicated connection.
 //!
 //! ```text
 //! joiner                                        node with the authority
@@ -8,8 +8,8 @@
 //!   |<-- JoinReply: certificates and peers, or why --|
 //! ```
 //!
-//! The joiner knows the node by the pin in its token before it sends anything, and the node knows the joiner by the
-//! token's secret.
+//! The joining node authenticates the cluster by the CA pin in its token before it sends anything. The cluster
+//! authenticates the joining node by the token's secret.
 
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
@@ -25,87 +25,88 @@ use crate::identity::{
 };
 use crate::version::Versions;
 
-/// What a joiner sends.
+/// The request of a joining node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The right to join.
+    /// The token that authorises the join.
     pub token: JoinToken,
-    /// The name that it wants.
+    /// The requested node name.
     pub name: String,
-    /// Its certificate signing request, DER.
+    /// The node's certificate signing request, in DER.
     pub request_der: Vec<u8>,
 }
 
-/// What it gets.
+/// The reply to a [`JoinRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinReply {
-    /// It is a node now.
+    /// The node is now a member of the cluster.
     Granted(JoinGrant),
-    /// It is not.
+    /// The request was refused.
     Refused(JoinRefusal),
 }
 
-/// What makes a joiner a node.
+/// The credentials and peer addresses that a new member receives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinGrant {
-    /// Its certificate, PEM.
+    /// The node's certificate, in PEM.
     pub certificate_pem: String,
-    /// The certificates of the authorities by which the nodes know each other, PEM.
+    /// The CA certificates that the cluster's nodes trust, in PEM.
     pub authorities_pem: String,
-    /// Addresses of other nodes, as the cluster writes them.
+    /// Addresses of other nodes, as the cluster stores them.
     pub peers: Vec<String>,
 }
 
-/// Why a joiner is not let in.
+/// The reason why a join request is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum JoinRefusal {
-    /// The token is not good.
+    /// The token is invalid.
     #[error(transparent)]
     Token(TokenError),
-    /// Another node has the name.
+    /// Another node already has the requested name.
     #[error("the cluster has a node named {0} already: choose another name")]
     NameTaken(String),
-    /// The name or the signing request is not good, or the authority cannot sign.
-    #[error("the cluster's authority does not sign: {0}")]
+    /// The name or the signing request is invalid, or the CA cannot sign.
+    #[error("the cluster's CA cannot sign the certificate: {0}")]
     Signing(String),
-    /// The cluster could not agree on it in time; the token is still good.
-    #[error("the cluster cannot take anybody in now: {0}")]
+    /// The cluster could not commit the join in time. The token is still valid.
+    #[error("the cluster cannot admit new nodes right now: {0}")]
     NoQuorum(String),
 }
 
-/// Why joining failed.
+/// An error from joining a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The node could not be reached, or is not of the cluster that the token names.
+    /// The node is unreachable, or does not belong to the cluster that issued the token.
     #[error("cannot reach the cluster")]
     Endpoint(#[from] EndpointError),
-    /// The exchange broke off.
-    #[error("the exchange broke off")]
+    /// Sending the request or receiving the reply failed.
+    #[error("the connection failed during the join request")]
     Frame(#[from] FrameError),
-    /// The other side said nothing or went away.
-    #[error("the other side gave no answer within {} s", JOIN_TIME_MAX.as_secs())]
+    /// The peer timed out or closed the connection without a reply.
+    #[error("no reply from the peer within {} s", JOIN_TIME_MAX.as_secs())]
     Silent,
-    /// The node says no.
-    #[error("the node refuses: {0}")]
+    /// The node refused the request.
+    #[error("the node refuses the join request: {0}")]
     Refused(JoinRefusal),
-    /// The key or certificate is not good.
-    #[error("bad identity")]
+    /// The key or certificate is invalid.
+    #[error("invalid node key or certificate")]
     Identity(#[from] IdentityError),
 }
 
-/// A new node: who it is now, and whom it may talk to.
+/// The result of a successful join.
 #[derive(Debug)]
 pub struct Joined {
-    /// Who it is now.
+    /// The new node's key and certificates.
     pub identity: NodeIdentity,
-    /// Addresses of other nodes, as the cluster writes them.
+    /// Addresses of other nodes, as the cluster stores them.
     pub peers: Vec<String>,
 }
 
 /// Joins the cluster of the node at `addr` under `name`.
 ///
 /// # Errors
-/// See [`JoinError`]. Only [`JoinError::Frame`] and [`JoinError::Silent`] leave open whether the token is used.
+/// See [`JoinError`]. Only after [`JoinError::Frame`] and [`JoinError::NoReply`] is it unknown whether the token was
+/// used.
 pub async fn join(addr: SocketAddr, token: &JoinToken, name: &str) -> Result<Joined, JoinError> {
     let (key, request_der) = NodeIdentity::for_joiner()?;
     let visit = dial_to_join(addr, token.pin(), &Versions::default()).await?;
@@ -118,16 +119,17 @@ pub async fn join(addr: SocketAddr, token: &JoinToken, name: &str) -> Result<Joi
     }
 }
 
-/// Gets another certificate for a member whose own has ended, so that no node talks to it any more, from the node at `addr`.
+/// Asks the node at `addr` for a new certificate. This is for a member whose certificate has expired, so that no node
+/// accepts its connections.
 ///
-/// A node of an earlier version refuses the token.
+/// A node that runs an older version refuses the request.
 ///
 /// # Errors
 /// See [`JoinError`].
 pub async fn renew(addr: SocketAddr, member: &NodeIdentity) -> Result<JoinGrant, JoinError> {
     let request_der = member.request()?;
     let mut last = JoinError::Silent;
-    // One that takes over may be the only one that is left.
+    // Try the newest CA first: after a rotation it may be the only one that the cluster still has.
     for (pin, _) in member.authorities().into_iter().rev() {
         let visit = match dial_to_join(addr, pin, &Versions::default()).await {
             Ok(visit) => visit,
@@ -146,7 +148,7 @@ pub async fn renew(addr: SocketAddr, member: &NodeIdentity) -> Result<JoinGrant,
     Err(last)
 }
 
-/// Whether anybody answers at `addr`, whoever he is; nothing but a greeting is sent.
+/// Returns whether any QUIC endpoint responds at `addr`. Only a handshake is attempted.
 pub async fn answers(addr: SocketAddr) -> bool {
     let nobody = AuthorityPin([0; 16]);
     let dialled = dial_to_join(addr, nobody, &Versions::default()).await;
@@ -156,11 +158,13 @@ pub async fn answers(addr: SocketAddr) -> bool {
     )
 }
 
-/// Answers one joiner on a connection from [`Joins`](crate::endpoint::Joins) with what `decide` says, and returns
-/// that. `decide` must have saved the redeemed token before it grants; [`grant`] is its usual body.
+/// Serves one join request on a connection from [`JoinListener`](crate::endpoint::JoinListener): sends the result of
+/// `decide` and returns it. `decide` must persist the redeemed token before it grants the request; it usually calls
+/// [`grant`].
 ///
 /// # Errors
-/// [`JoinError::Frame`] and [`JoinError::Silent`]; the joiner may have been granted and not know it.
+/// [`JoinError::Frame`] and [`JoinError::NoReply`]. The request may have been granted without the joining node knowing
+/// it.
 pub async fn answer(
     connection: Connection,
     decide: impl AsyncFnOnce(JoinRequest) -> Result<JoinGrant, JoinRefusal>,
@@ -168,7 +172,7 @@ pub async fn answer(
     let exchange = async {
         let asked = async {
             let (_, sender, mut receiver) = connection.accept().await.ok_or(JoinError::Silent)?;
-            // Nothing is known of whoever asks: no more room is made for him than a question takes.
+            // The peer is unauthenticated, so allocate no more memory than a request needs.
             if receiver.announced().await?.is_none_or(|bytes| bytes > REQUEST_BYTES_MAX) {
                 return Err(JoinError::Silent);
             }
@@ -179,17 +183,17 @@ pub async fn answer(
         let reply = decide(request).await.map_or_else(JoinReply::Refused, JoinReply::Granted);
         sender.send(&reply, &[]).await?;
         sender.finish();
-        // The joiner closes the connection when it has the answer; closing here could overtake it.
+        // The joining node closes the connection once it has the reply. Closing it here could discard the reply.
         connection.closed().await;
         Ok(reply)
     };
     let result = timeout(JOIN_TIME_MAX, exchange).await;
-    connection.close(CODE_DONE, "joining is over");
+    connection.close(CODE_DONE, "join request finished");
     result.map_err(|_| JoinError::Silent)?
 }
 
-/// Signs the request and redeems the token, in this order, so that a mistyped name does not cost the token. Only
-/// those who have a good token learn whether a name is `taken`.
+/// Signs the request and then redeems the token, so that a mistyped name does not use up the token. Only a peer with a
+/// valid token learns whether a name is `taken`.
 ///
 /// # Errors
 /// See [`JoinRefusal`].
@@ -226,13 +230,13 @@ async fn ask(connection: &Connection, request: &JoinRequest) -> Result<JoinReply
     Ok(reply)
 }
 
-/// A token, a signing request and a name, even if that is far too long: its joiner is told so.
+/// Maximum size of a join request. It is generous, so that an overlong name gets a proper error reply.
 const REQUEST_BYTES_MAX: usize = 128 * 1024;
 
-/// Longest that a joiner takes to ask.
+/// Time within which a joining node must send its request.
 const QUESTION_MAX: Duration = Duration::from_secs(5);
 
-/// Longest that either side waits for the exchange, in which the cluster has to agree.
+/// Time that either side waits for the whole exchange, which includes a Raft commit.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(15);
 
 #[cfg(test)]

@@ -1,40 +1,40 @@
-//! Carries: identities, QUIC endpoints, typed frames with limits.
+//! The network layer: identities, QUIC endpoints, and typed frames with size limits.
 //!
-//! `transport` never learns what a message means: it moves frames between peers that have proved who they are.
+//! `transport` does not interpret messages; it only moves frames between authenticated peers.
 //!
-//! # Which connections there are
+//! # Connections
 //!
 //! | between | connections | what goes over them |
 //! |---|---|---|
-//! | two agents | one | a stream for each question, one for what the cluster agrees on; loads and signs of life as datagrams |
+//! | two agents | one | a stream for each request, one for consensus; load reports and heartbeats as datagrams |
 //! | two wardens | one for calls | a stream for each thread of the family, one for the handoff, one for pages that a body waits for |
-//! | | one for memory, from sockets of its own | pages, and the mappings that they belong to |
-//! | two relays | one | a stream for each connection to a port, and for each descriptor that is sent along |
+//! | | one for memory, on separate sockets | pages, and the mappings that they belong to |
+//! | two relays | one | a stream for each connection to a port, and for each passed descriptor |
 //!
-//! Memory would keep calls waiting on a connection that both share. The priority of a stream only orders what has not left
-//! yet; what has left stands in the queue in front of the link, and that is where the time goes. So each connection
-//! [bounds](endpoint::Profile) what it has under way. A stream for each thread keeps the calls of one thread in order and
-//! lets no thread wait for another one.
+//! On a shared connection, memory pages would delay system calls. Stream priorities only order data that has not been
+//! sent yet, while most of the delay arises in the queue at the bottleneck link. Each connection therefore
+//! [bounds](endpoint::Profile) its data in flight. One stream per thread keeps each thread's calls in order without
+//! head-of-line blocking between threads.
 //!
-//! TCP with TLS would carry memory faster (`docs/performance.md` has both). QUIC is used all the same: its connections
-//! outlive the address of either end, its streams do not wait for each other, and it has datagrams.
+//! TCP with TLS would transfer memory faster (`docs/performance.md` compares them). QUIC is used anyway, because its
+//! connections survive an address change at either end, its streams do not block each other, and it has datagrams.
 //!
-//! # When an address changes
+//! # Address changes
 //!
-//! Whoever has dialled a connection may go on from another address; QUIC does that by itself. For whoever was dialled,
-//! [`WardenEndpoint`](endpoint::WardenEndpoint) tries the addresses at which the peer may be now and keeps to the one that
-//! answers. Connections of agents are simply made anew, since nothing is lost with them.
+//! QUIC itself lets the client of a connection change its address. If the server's address changes,
+//! [`WardenEndpoint`](endpoint::WardenEndpoint) probes the peer's candidate addresses and settles on the one that
+//! replies. Agents simply reconnect, since their connections hold no state.
 //!
-//! # When the other side is older or newer
+//! # Compatibility between versions
 //!
-//! The [version] of a protocol is agreed in the handshake. Within a version messages never change; what a side
-//! can do beyond it stands in its [facts], which can grow.
+//! The protocol [version] is negotiated in the handshake. Messages never change within a version; each side advertises
+//! additional features in its [capabilities], a list that can grow.
 //!
-//! # What a peer can cost
+//! # Resource limits
 //!
-//! All that a peer can fill has a limit, a constant beside the code that keeps it: handshakes and attempts to join in
-//! [`endpoint`], streams and unread bytes with each kind of endpoint, the length of messages in [`wire`] and of frames in
-//! [`frame`]. Lengths are checked before memory is taken for them.
+//! Every resource that a peer can consume has a limit, a constant next to the code that enforces it: handshakes and
+//! join attempts in [`endpoint`], streams and unread bytes for each kind of endpoint, message size in [`wire`] and
+//! frame size in [`frame`]. Lengths are checked before memory is allocated.
 #![forbid(unsafe_code)]
 
 pub mod addr;

@@ -1,8 +1,9 @@
-//! A network within the process and outside of time, for the tests of protocol cores.
+//! A simulated in-process network with virtual time, for testing protocol state machines.
 //!
-//! It carries datagrams between any number of ends, and loses, delays, reorders, doubles and cuts off as it is told.
-//! It has no clock and no sockets: the test says what time it is when it sends, and moves its own clock to the time
-//! of each delivery. The same seed and the same sends give the same deliveries.
+//! The network carries datagrams between any number of hosts and injects the configured faults: loss, delay,
+//! reordering, duplication and partitions. It has no clock and no sockets: the test passes the current time when it
+//! sends, and advances its own clock to the time of each delivery. The same seed and the same sends produce the same
+//! deliveries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,61 +11,61 @@ use std::time::Duration;
 /// A point in virtual time, counted from the beginning of the test.
 pub type Time = Duration;
 
-/// One end of the network.
+/// Identifies a host on the simulated network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct End(pub u32);
 
-/// A chance, in parts of a thousand.
+/// A probability in thousandths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PerMille(pub u16);
 
-/// What the network does to each datagram. The default is a perfect network without delay.
+/// The faults applied to each datagram. The default is a perfect network without delay.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// It is lost.
+    /// Probability that a datagram is lost.
     pub loss: PerMille,
-    /// It arrives twice; each copy has a delay of its own.
+    /// Probability that a datagram arrives twice, each copy with its own delay.
     pub duplication: PerMille,
-    /// It is held back by up to [`Faults::reorder_delay`] more, so that later ones overtake it.
+    /// Probability that a datagram is delayed by up to [`Faults::reorder_delay`] more, so that later ones overtake it.
     pub reorder: PerMille,
-    /// How far it is held back at most.
+    /// Maximum extra delay of a reordered datagram.
     pub reorder_delay: Duration,
     /// The delay of every datagram.
     pub delay: Duration,
-    /// Up to this is added to the delay. Alone it does not reorder.
+    /// Maximum random addition to the delay. Jitter alone does not reorder datagrams.
     pub jitter: Duration,
 }
 
-/// A datagram that arrives.
+/// A delivered datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// The time of its arrival.
+    /// Arrival time.
     pub at: Time,
-    /// From whom.
+    /// The sending host.
     pub from: End,
-    /// To whom.
+    /// The receiving host.
     pub to: End,
-    /// Its content.
+    /// Payload of the datagram.
     pub bytes: Vec<u8>,
 }
 
-/// The network.
+/// The simulated network and its datagrams in flight.
 #[derive(Debug)]
 pub struct Network {
     random: Random,
     faults: Faults,
-    /// Pairs that do not hear each other, the lower end first.
+    /// Partitioned pairs of hosts, with the lower ID first.
     cut: BTreeSet<(End, End)>,
-    /// By time of arrival, then by number, which orders those that arrive at the same time.
+    /// Datagrams in flight, keyed by arrival time and then by sequence number to break ties.
     under_way: BTreeMap<(Time, u64), Delivery>,
-    /// Datagrams that were ever under way.
+    /// Sequence number of the last queued datagram.
     numbered: u64,
-    /// When the latest datagram that was not held back arrives, by direction.
+    /// For each direction, the arrival time of the last datagram that was not reordered.
     latest: BTreeMap<(End, End), Time>,
 }
 
 impl Network {
-    /// A network without datagrams.
+    /// Creates an empty network.
     #[must_use]
     pub fn new(seed: u64, faults: Faults) -> Network {
         Network {
@@ -77,27 +78,27 @@ impl Network {
         }
     }
 
-    /// From now on does this to datagrams; those under way are not touched.
+    /// Sets the faults for future datagrams. Those in flight are not affected.
     pub fn set_faults(&mut self, faults: Faults) {
         self.faults = faults;
     }
 
-    /// Cuts the two off from each other; what is under way between them is lost.
+    /// Partitions two hosts from each other and drops the datagrams in flight between them.
     pub fn partition(&mut self, one: End, other: End) {
         self.cut.insert(pair(one, other));
         let cut = &self.cut;
         self.under_way.retain(|_, delivery| !cut.contains(&pair(delivery.from, delivery.to)));
     }
 
-    /// Lets the two hear each other again.
+    /// Removes the partition between two hosts.
     pub fn heal(&mut self, one: End, other: End) {
         self.cut.remove(&pair(one, other));
     }
 
     /// Sends a datagram.
     pub fn send(&mut self, now: Time, from: End, to: End, bytes: Vec<u8>) {
-        // Chance is drawn in the same order for each datagram, whatever becomes of it, so that one fault more or
-        // less does not change the fate of all later ones.
+        // Draw the same random numbers for every datagram, whatever happens to it, so that one fault more or less does
+        // not affect later datagrams.
         let lost = self.random.chance(self.faults.loss);
         let doubled = self.random.chance(self.faults.duplication);
         let first = self.arrival(now, from, to);
@@ -111,12 +112,12 @@ impl Network {
         self.carry(first, from, to, bytes);
     }
 
-    /// The next datagram to arrive, taken out of the network, or `None` if nothing is under way.
+    /// Removes and returns the next datagram to arrive, or `None` if none is in flight.
     pub fn next_delivery(&mut self) -> Option<Delivery> {
         self.under_way.pop_first().map(|(_, delivery)| delivery)
     }
 
-    /// When the next datagram arrives: the test's timers before then are due first.
+    /// Returns when the next datagram arrives, so that the test can fire earlier timers first.
     #[must_use]
     pub fn next_time(&self) -> Option<Time> {
         self.under_way.first_key_value().map(|(_, delivery)| delivery.at)
@@ -126,7 +127,7 @@ impl Network {
         let usual = now + self.faults.delay + self.random.up_to(self.faults.jitter);
         let held_back = self.random.chance(self.faults.reorder);
         let extra = self.random.up_to(self.faults.reorder_delay);
-        // Jitter alone keeps the order: nothing arrives before what was sent earlier in the same direction.
+        // Jitter alone preserves order: a datagram never arrives before an earlier one in the same direction.
         let latest = self.latest.entry((from, to)).or_default();
         let in_order = usual.max(*latest);
         if held_back {
@@ -146,7 +147,7 @@ fn pair(one: End, other: End) -> (End, End) {
     (one.min(other), one.max(other))
 }
 
-/// SplitMix64: small, and good enough to choose fates.
+/// SplitMix64, a small generator that is good enough for fault injection.
 #[derive(Debug)]
 struct Random(u64);
 

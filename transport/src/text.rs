@@ -1,12 +1,12 @@
-//! Text that somebody else has had a part in: a guest, another node, a joiner, whoever named a program. It ends in logs,
-//! events, reports and answers, and none of them may be of no use for its sake.
+//! Sanitises untrusted text, such as strings from a guest, another node or a joining node, and program names. Such text
+//! ends up in logs, events, reports and replies, and must not make any of them unusable.
 
 use std::fmt;
 use std::ops::Deref;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-/// A line of at most [`TEXT_BYTES_MAX`] bytes, however long it was. On the wire it is a string.
+/// A single line, truncated to at most [`TEXT_BYTES_MAX`] bytes. It is encoded as a string.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String")]
 pub struct Text(String);
@@ -14,7 +14,7 @@ pub struct Text(String);
 impl From<String> for Text {
     fn from(mut text: String) -> Text {
         cut(&mut text, TEXT_BYTES_MAX);
-        // Of several lines in a log, all but the first would pass for somebody else's.
+        // Replace control characters, so that a newline cannot forge further log lines.
         if text.contains(char::is_control) {
             text = text.replace(char::is_control, "?");
         }
@@ -24,7 +24,7 @@ impl From<String> for Text {
 
 impl From<&str> for Text {
     fn from(text: &str) -> Text {
-        // Much of what is cut off needs no copy.
+        // Avoid copying the part that will be truncated anyway.
         let end = text.char_indices().map(|(at, _)| at).find(|at| *at > TEXT_BYTES_MAX);
         text[..end.unwrap_or(text.len())].to_owned().into()
     }
@@ -50,7 +50,7 @@ impl fmt::Display for Text {
     }
 }
 
-/// Makes a text no longer than this, and shows where something is missing.
+/// Truncates `text` to at most `bytes_max` bytes and marks the cut with an ellipsis.
 pub fn cut(text: &mut String, bytes_max: usize) {
     if text.len() > bytes_max {
         let end = (0..=bytes_max.saturating_sub(CUT.len())).rev().find(|end| text.is_char_boundary(*end));
@@ -59,33 +59,33 @@ pub fn cut(text: &mut String, bytes_max: usize) {
     }
 }
 
-/// The first reasons of a list, and how many more there are.
+/// Shortens a list of reasons to its first entries, followed by a count of the omitted ones.
 #[must_use]
 pub fn few<T: Into<Text>>(all: Vec<T>) -> Vec<Text> {
-    // A list that was shortened before must keep its count.
+    // A list that was already shortened must keep its final count entry.
     let kept = if all.len() == REASONS_MAX + 1 { all.len() } else { REASONS_MAX };
     let more = all.len().saturating_sub(kept);
     let first = all.into_iter().take(kept).map(Into::into);
     first.chain((more > 0).then(|| format!("and {more} more reasons").into())).collect()
 }
 
-/// For a field that is a string, and is to be no longer than this when it is sent.
+/// Serialises a string field as a sanitised [`Text`]. For use with `serialize_with`.
 pub fn short<S: Serializer>(text: &str, encoder: S) -> Result<S::Ok, S::Error> {
     Text::from(text).serialize(encoder)
 }
 
-/// The same for a list of reasons.
+/// Serialises a list of reasons, shortened and sanitised. For use with `serialize_with`.
 pub fn short_list<S: Serializer>(all: &[String], encoder: S) -> Result<S::Ok, S::Error> {
     few(all.iter().map(String::as_str).collect()).serialize(encoder)
 }
 
-/// More than anybody reads in one line. Thirty-two of them, which go into each report, take a sixteenth of a message.
+/// Maximum length of a [`Text`]. A report contains 32 of them, which take a sixteenth of the message size limit.
 pub const TEXT_BYTES_MAX: usize = 2048;
 
-/// More than anybody mends one by one.
+/// Maximum number of reasons kept in a list.
 const REASONS_MAX: usize = 64;
 
-/// What stands there.
+/// Marker appended to truncated text.
 const CUT: &str = "…";
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! Which protocol versions two peers share, agreed by ALPN in the handshake and nowhere else.
+//! Protocol version negotiation, which happens only through ALPN in the handshake.
 //!
-//! An endpoint offers its versions newest first, and only the newest and the one before, so that a cluster is
-//! upgraded node by node. Two peers without a common version meet on `homing-version`, an offer that is never
-//! changed: the accepting side then closes the connection and names its versions, so that the refusal can name both.
+//! An endpoint offers its newest version and the one before, in that order, so that a cluster can be upgraded node by
+//! node. Peers without a common version fall back to the fixed ALPN ID `homing-version`. The server then closes the
+//! connection and lists its versions, so that the error can show those of both sides.
 
 use std::fmt;
 
@@ -10,23 +10,23 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u16)]
 pub enum Version {
-    /// The first.
+    /// The first version.
     V1 = 1,
 }
 
 impl Version {
-    /// Every version this build speaks, newest first: at most the newest and the one before.
+    /// The versions that this build supports, newest first: at most the newest and the one before.
     pub const ALL: &[Version] = &[Version::V1];
 }
 
-/// What a connection is for; each has its own offers.
+/// The purpose of a connection. Each protocol has its own ALPN IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// Between agents; both show a certificate of the cluster.
+    /// Between agents; both present a certificate from the cluster's CA.
     Agent,
-    /// Between two wardens; both show the key that was announced.
+    /// Between two wardens; both present the key that their agents announced.
     Warden,
-    /// From a joiner that has no certificate yet to an agent.
+    /// From a joining node, which has no certificate yet, to an agent.
     Join,
 }
 
@@ -40,15 +40,16 @@ impl Protocol {
     }
 }
 
-/// Since this version of their protocol wardens begin with [facts](crate::facts), by which later ones can say more without
-/// another version; and memory comes home over a connection that home has dialled, too.
+/// The first warden protocol version in which wardens start by exchanging [capabilities](crate::capabilities), so that
+/// later builds can add features without a new version. From this version on, memory that returns home also uses a
+/// connection that home has opened.
 pub const WITH_FACTS: u16 = 2;
 
 /// The versions an endpoint offers, newest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Versions(Vec<u16>);
 
-/// What this build speaks.
+/// The versions that this build supports.
 impl Default for Versions {
     fn default() -> Versions {
         Versions(Version::ALL.iter().map(|version| *version as u16).collect())
@@ -56,19 +57,20 @@ impl Default for Versions {
 }
 
 impl Versions {
-    /// What the wardens of this build speak: theirs is a protocol of its own, which has changed more often.
+    /// Returns the versions of the warden protocol that this build supports. That protocol is versioned separately.
     #[must_use]
     pub fn of_wardens() -> Versions {
         Versions::announcing(WITH_FACTS)
     }
 
-    /// Offers as a build would whose newest version is `newest`: how a test plays an older or newer node.
+    /// Returns the versions that a build with `newest` as its newest version would offer. Tests use it to simulate
+    /// older or newer nodes.
     #[must_use]
     pub fn announcing(newest: u16) -> Versions {
         Versions([newest, newest.saturating_sub(1)].into_iter().filter(|version| *version > 0).collect())
     }
 
-    /// The ALPN offers for these protocols, newest first, and the meeting place last.
+    /// Returns the ALPN IDs for these protocols, newest first, followed by the fallback ID.
     pub(crate) fn offers(&self, protocols: &[Protocol]) -> Vec<Vec<u8>> {
         let mut offers: Vec<_> = protocols
             .iter()
@@ -78,7 +80,7 @@ impl Versions {
         offers
     }
 
-    /// Which protocol, in which of these versions, a negotiated offer stands for.
+    /// Maps a negotiated ALPN ID to its protocol and version. Returns `None` if it is not one of these versions.
     pub(crate) fn agreed(&self, offer: &[u8]) -> Option<(Protocol, u16)> {
         [Protocol::Agent, Protocol::Warden, Protocol::Join].into_iter().find_map(|protocol| {
             let version = self.0.iter().find(|version| offer == alpn(protocol, **version))?;
@@ -87,7 +89,7 @@ impl Versions {
     }
 }
 
-/// `2, 1`.
+/// Prints a comma-separated list, such as `2, 1`.
 impl fmt::Display for Versions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let numbers: Vec<_> = self.0.iter().map(u16::to_string).collect();
@@ -99,7 +101,7 @@ fn alpn(protocol: Protocol, version: u16) -> Vec<u8> {
     format!("{}/{version}", protocol.name()).into_bytes()
 }
 
-/// Where peers without a common version meet to say so.
+/// Fallback ALPN ID that lets peers without a common version complete the handshake and report the mismatch.
 const NO_COMMON_VERSION: &[u8] = b"homing-version";
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
-//! Messages as bytes: the only importer of bincode, so that another encoding is one file away.
+//! Message encoding. This is the only module that imports bincode, so the encoding can be replaced in one place.
 //!
-//! bincode's standard configuration (variable-length little-endian integers), a limit on every message and nothing
-//! after it. The encoding does not describe itself: variants are only ever appended, fields never, and a message that
-//! must change needs a new [version](crate::version). A message must not hold a sequence of elements that
-//! take no bytes (`Vec<()>`), since its length would be bounded by nothing.
+//! It uses bincode's standard configuration (variable-length little-endian integers), limits the size of every message,
+//! and rejects trailing bytes. The encoding is not self-describing: variants may be appended, fields may not, and any
+//! other change to a message needs a new [version](crate::version). A message must not contain a sequence of zero-sized
+//! elements (`Vec<()>`), because nothing would bound its length.
 //!
-//! What can be encoded can be decoded, but for strings and lists beyond their [bounds](ITEMS_MAX): whoever sends what
-//! others have made asks [`check`] first.
+//! Everything that encodes also decodes, except strings and lists that exceed their [bounds](ITEMS_MAX). Call [`check`]
+//! before sending data from an untrusted source.
 
 mod bounds;
 pub mod bytes;
@@ -19,27 +19,28 @@ use serde::de::DeserializeOwned;
 
 pub use bounds::{ITEMS_MAX, NESTING_MAX, STRING_BYTES_MAX};
 
-/// Longest encoded message, in bytes, also if each number took as many as it has in memory. Larger things travel as the
-/// raw tail of a [frame](crate::frame).
+/// Maximum size of a message in bytes. It also applies with every integer counted at its in-memory size. Larger data is
+/// sent as the raw tail of a [frame](crate::frame).
 pub const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Longest encoded value that is no message, in bytes.
+/// Maximum size in bytes of a value encoded with [`encode_long`].
 pub const LONG_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Why a message was not encoded or decoded.
+/// An error from encoding or decoding a message.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
-    /// A message is larger than [`MESSAGE_BYTES_MAX`], or something else than [`LONG_BYTES_MAX`].
-    #[error("more than {MESSAGE_BYTES_MAX} bytes in a message, or {LONG_BYTES_MAX} elsewhere")]
+    /// A message exceeds [`MESSAGE_BYTES_MAX`], or a long value exceeds [`LONG_BYTES_MAX`].
+    #[error("data too large: the limit is {MESSAGE_BYTES_MAX} bytes for a message and {LONG_BYTES_MAX} for \
+     other values")]
     TooLong,
     /// The value cannot be written, for instance because it holds a sequence of unknown length.
     #[error("cannot encode the message")]
     Encode(#[source] EncodeError),
-    /// The bytes are not a message of the expected type; the peer is faulty or speaks another version.
+    /// The bytes are not a message of the expected type; the peer is faulty or uses another version.
     #[error("cannot decode the message")]
     Decode(#[source] DecodeError),
-    /// A whole message and then more bytes.
-    #[error("{0} bytes after the end of the message")]
+    /// Extra bytes follow a complete message.
+    #[error("{0} unexpected bytes after the end of the message")]
     TrailingBytes(usize),
 }
 
@@ -50,7 +51,7 @@ pub enum WireError {
 pub fn encode<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result<(), WireError> {
     let start = bytes.len();
     encode_as(message, bytes, MESSAGE_BYTES_MAX, CONFIG)?;
-    // Whoever decodes it counts numbers as he will have them. Only of a long message that can be too much.
+    // The decoder counts integers at their in-memory size. Only a long message can exceed the limit that way.
     if (bytes.len() - start) * NUMBER_BYTES_MAX > MESSAGE_BYTES_MAX {
         let mut size = SizeWriter::default();
         bincode::serde::encode_into_writer(message, &mut size, FIXED).map_err(WireError::Encode)?;
@@ -62,19 +63,19 @@ pub fn encode<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result
     Ok(())
 }
 
-/// As [`encode`], but every number takes as many bytes as it has in memory: for messages whose size must be known
-/// before their content, such as those that have to fit a datagram.
+/// Like [`encode`], but with fixed-width integers. Use it for messages whose size must not depend on their content,
+/// such as those that must fit in a datagram.
 ///
 /// # Errors
-/// As [`encode`].
+/// See [`encode`].
 pub fn encode_fixed<T: Serialize + ?Sized>(message: &T, bytes: &mut Vec<u8>) -> Result<(), WireError> {
     encode_as(message, bytes, MESSAGE_BYTES_MAX, FIXED)
 }
 
-/// As [`encode`], for what is no message: a whole state, of up to [`LONG_BYTES_MAX`].
+/// Like [`encode`], but for large values such as a state snapshot, up to [`LONG_BYTES_MAX`].
 ///
 /// # Errors
-/// As [`encode`].
+/// See [`encode`].
 pub fn encode_long<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) -> Result<(), WireError> {
     encode_as(value, bytes, LONG_BYTES_MAX, CONFIG)
 }
@@ -95,10 +96,10 @@ fn encode_as<T: Serialize + ?Sized>(
     })
 }
 
-/// The message that `bytes` hold, all of them.
+/// Decodes a message, which must take up all of `bytes`.
 ///
-/// A number counts against the limit as much as it has in memory, a length for instance as eight bytes. So a message
-/// takes little more than ten times the limit when it is decoded.
+/// Integers count against the limit at their in-memory size (a length as eight bytes), so a decoded message uses little
+/// more than ten times the limit in memory.
 ///
 /// # Errors
 /// [`WireError::TooLong`], [`WireError::Decode`] and [`WireError::TrailingBytes`].
@@ -106,10 +107,10 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     decode_as(bytes, CONFIG)
 }
 
-/// The message of [`encode_fixed`] that `bytes` hold, all of them.
+/// Decodes a message written by [`encode_fixed`], which must take up all of `bytes`.
 ///
 /// # Errors
-/// As [`decode`].
+/// See [`decode`].
 pub fn decode_fixed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     decode_as(bytes, FIXED)
 }
@@ -121,10 +122,10 @@ fn decode_as<T: DeserializeOwned>(bytes: &[u8], config: impl Config) -> Result<T
     whole(bincode::serde::seed_decode_from_slice(bounds::message::<T>(), bytes, config), bytes)
 }
 
-/// What [`encode_long`] wrote.
+/// Decodes a value written by [`encode_long`].
 ///
 /// # Errors
-/// As [`decode`].
+/// See [`decode`].
 pub fn decode_long<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     if bytes.len() > LONG_BYTES_MAX {
         return Err(WireError::TooLong);
@@ -135,7 +136,7 @@ pub fn decode_long<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
 /// Decodes a message that [`encode_long`] wrote, with the bounds of [`decode`] on its strings, lists and nesting.
 ///
 /// # Errors
-/// As [`decode`].
+/// See [`decode`].
 pub fn decode_long_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     if bytes.len() > LONG_BYTES_MAX {
         return Err(WireError::TooLong);
@@ -151,17 +152,17 @@ fn whole<T>(decoded: Result<(T, usize), DecodeError>, bytes: &[u8]) -> Result<T,
     }
 }
 
-/// Whether a message can be encoded and then decoded.
+/// Checks that a message can be encoded and then decoded.
 ///
 /// # Errors
-/// As of [`encode`] and [`decode`].
+/// See [`encode`] and [`decode`].
 pub fn check<T: Serialize + DeserializeOwned>(message: &T) -> Result<(), WireError> {
     let mut bytes = Vec::new();
     encode(message, &mut bytes)?;
     decode::<T>(&bytes).map(drop)
 }
 
-/// Stops an encoding at the limit instead of after the allocation.
+/// A writer that fails at the size limit, before it allocates more.
 struct Bounded<'a> {
     bytes: &'a mut Vec<u8>,
     end: usize,
@@ -179,17 +180,18 @@ impl Writer for Bounded<'_> {
     }
 }
 
-/// In memory; one that is small takes a single byte on the wire.
+/// Maximum in-memory size of an integer, which can take as little as one byte on the wire.
 const NUMBER_BYTES_MAX: usize = 8;
 
 /// The limit makes a hostile length prefix an error before anything is allocated for it.
 const CONFIG: Configuration<LittleEndian, Varint, Limit<MESSAGE_BYTES_MAX>> =
     config::standard().with_limit::<MESSAGE_BYTES_MAX>();
 
-/// The same with numbers of a fixed size.
+/// Like `CONFIG`, but with fixed-width integers.
 const FIXED: Configuration<LittleEndian, Fixint, Limit<MESSAGE_BYTES_MAX>> = CONFIG.with_fixed_int_encoding();
 
-/// Twice as much as can be encoded, since a length counts as eight bytes here.
+/// Configuration for long values. The limit is twice the encoded size, because the decoder counts a length as eight
+/// bytes.
 const LONG_CONFIG: Configuration<LittleEndian, Varint, Limit<{ 2 * LONG_BYTES_MAX }>> =
     config::standard().with_limit::<{ 2 * LONG_BYTES_MAX }>();
 
@@ -246,12 +248,12 @@ mod tests {
         super::check(&map(65_536)).unwrap();
         refused(super::check(&map(65_537)));
 
-        // Each takes two levels: the variant and its list.
+        // Each step uses two nesting levels: the variant and its list.
         let nested = |depth: u32| (1..depth).fold(Sample::Empty, |inner, _| Sample::Nested(vec![inner]));
         super::check(&nested(NESTING_MAX / 2)).unwrap();
         assert!(matches!(super::check(&nested(NESTING_MAX / 2 + 1)), Err(WireError::Decode(_))));
         let hostile = [4, 1].repeat(MESSAGE_BYTES_MAX / 2);
-        assert!(matches!(decode::<Sample>(&hostile), Err(WireError::Decode(_))), "the stack has an end");
+        assert!(matches!(decode::<Sample>(&hostile), Err(WireError::Decode(_))), "deep nesting must be rejected before the stack overflows");
     }
 
     #[test]

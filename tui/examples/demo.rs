@@ -1,7 +1,7 @@
-//! The dashboard over an invented cluster, to look at it and to try its keys.
+//! Runs the dashboard on a fake cluster, for trying out its display and keys.
 //!
-//! `demo` runs it; `demo still` sends the same view all the time; `demo ends SECONDS` drops the source of views
-//! after a while; `demo panics` panics at the first request.
+//! `demo` runs normally; `demo still` always sends the same view; `demo ends SECONDS` closes the event channel after
+//! that time; `demo panics` panics on the first request.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
@@ -14,10 +14,10 @@ use tui::model::{
 use tui::terminal::{Terminal, TerminalError};
 use tui::{App, Event, Request, Theme, run};
 
-/// Between two views.
+/// Interval between views.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Views that an invented move takes.
+/// Duration of a fake migration, in views.
 const MOVE_STEPS: u64 = 4;
 
 fn main() -> Result<(), TerminalError> {
@@ -32,14 +32,14 @@ fn main() -> Result<(), TerminalError> {
     let (requests, asked) = channel();
     thread::spawn(move || source(&events, &asked, still, ends));
     let app = App::new(Theme::from_environment(), 0);
-    // A source that ended cannot be asked any more; the dashboard says so already.
+    // Sending fails once the source thread has exited; the dashboard already reports that.
     run(Terminal::enter()?, app, &received, |request| {
-        assert!(words != ["panics"], "{request} was asked for");
+        assert!(words != ["panics"], "deliberate panic on request: {request}");
         drop(requests.send(request));
     })
 }
 
-/// Sends views and answers requests until the dashboard ends.
+/// Sends views and replies to requests until the dashboard exits.
 fn source(events: &Sender<Event>, asked: &Receiver<Request>, still: bool, ends: Option<Duration>) {
     let start = Instant::now();
     let mut cluster = Cluster::new();
@@ -236,7 +236,7 @@ impl Cluster {
                 process.pid
             )),
             Request::Quit => Ok(String::new()),
-            _ => Err("this cluster is invented; nothing was done".to_owned()),
+            _ => Err("this is a demo cluster; nothing was done".to_owned()),
         }
     }
 }

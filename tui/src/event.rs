@@ -1,37 +1,37 @@
-//! What the dashboard hears and what it asks for: two closed enums, so that every case has its line.
+//! The dashboard's input events and output requests, as two exhaustive enums so that every case must be handled.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::model::{Conversation, ProcessRef, View};
 
-/// Everything that can happen to the dashboard.
+/// An input to the dashboard.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// A key was pressed.
     Key(Key),
     /// The terminal has a new size, in cells.
     Resize {
-        /// Its width.
+        /// New width.
         columns: u16,
-        /// Its height.
+        /// New height.
         rows: u16,
     },
     /// The agent sent a new view.
     View(View),
-    /// It was found out who talks to whom, which takes longer than a view.
+    /// An updated list of connections between programs, which takes longer to collect than a view.
     Conversations(Vec<Conversation>),
-    /// Time went on: this much since the dashboard began.
+    /// A clock tick, with the time since the dashboard started.
     Tick(Duration),
-    /// The agent does not answer, for this reason; the next view ends that.
+    /// The agent is unreachable for this reason; the next view clears the condition.
     Disconnected(String),
-    /// A request ended with this text for the user, or failed for this reason.
+    /// A request finished, with either a message for the user or an error.
     RequestDone(Request, Result<String, String>),
-    /// The caller wants the dashboard to end, as after SIGTERM.
+    /// The caller wants the dashboard to exit, for example after SIGTERM.
     Stop,
 }
 
-/// A key, without the terminal's own encoding.
+/// A key, independent of the terminal's encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Key {
     /// A printable character.
@@ -40,29 +40,29 @@ pub enum Key {
     Up,
     /// Arrow down.
     Down,
-    /// One page up.
+    /// The Page Up key.
     PageUp,
-    /// One page down.
+    /// The Page Down key.
     PageDown,
-    /// To the first row.
+    /// The Home key.
     Home,
-    /// To the last row.
+    /// The End key.
     End,
-    /// The tabulator.
+    /// The Tab key.
     Tab,
-    /// The tabulator with shift.
+    /// Shift-Tab.
     BackTab,
-    /// Return.
+    /// The Enter key.
     Enter,
-    /// Escape.
+    /// The Escape key.
     Esc,
-    /// Delete to the left.
+    /// The Backspace key.
     Backspace,
-    /// Control and C.
+    /// Ctrl-C.
     Interrupt,
 }
 
-/// The key as the help names it.
+/// Formats the key as it appears on the help page.
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -77,38 +77,38 @@ impl fmt::Display for Key {
     }
 }
 
-/// What the dashboard wants from its caller.
+/// An action that the dashboard asks its caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Move the process to the node.
+    /// Migrate a process to a node.
     Move {
-        /// What moves.
+        /// The process to migrate.
         process: ProcessRef,
-        /// Where to.
+        /// The target node.
         node: String,
     },
-    /// Bring the process home.
+    /// Migrate a process back to its home.
     Home {
-        /// What comes home.
+        /// The process to bring home.
         process: ProcessRef,
     },
-    /// Say where the process can go, and what holds it.
+    /// Explain where a process can migrate and what prevents it.
     Why {
         /// The process to explain.
         process: ProcessRef,
     },
     /// Send the process a signal.
     Signal {
-        /// The process that gets it.
+        /// The process to signal.
         process: ProcessRef,
-        /// Which signal.
+        /// The signal to send.
         signal: Signal,
     },
-    /// End the dashboard.
+    /// Exit the dashboard.
     Quit,
 }
 
-/// The request as a message to the user names it.
+/// Formats the request for messages to the user.
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -125,28 +125,28 @@ impl fmt::Display for Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i32)]
 pub enum Signal {
-    /// Hang up.
+    /// SIGHUP: hangup.
     Hup = 1,
-    /// Interrupt.
+    /// SIGINT: interrupt.
     Int = 2,
-    /// Quit.
+    /// SIGQUIT: quit with a core dump.
     Quit = 3,
-    /// End at once; cannot be caught.
+    /// SIGKILL: kill immediately; cannot be caught.
     Kill = 9,
-    /// First one for the user.
+    /// SIGUSR1: first user-defined signal.
     Usr1 = 10,
-    /// Second one for the user.
+    /// SIGUSR2: second user-defined signal.
     Usr2 = 12,
-    /// End, please.
+    /// SIGTERM: request termination.
     Term = 15,
-    /// Go on.
+    /// SIGCONT: continue if stopped.
     Cont = 18,
-    /// Stop; cannot be caught.
+    /// SIGSTOP: stop; cannot be caught.
     Stop = 19,
 }
 
 impl Signal {
-    /// All of them in the menu's order; the first one is preselected.
+    /// All signals in menu order; the first one is preselected.
     pub const ALL: [Signal; 9] = [
         Signal::Term,
         Signal::Int,
@@ -159,29 +159,29 @@ impl Signal {
         Signal::Usr2,
     ];
 
-    /// Its number.
+    /// Returns the signal number.
     #[must_use]
     pub fn number(self) -> i32 {
         self as i32
     }
 
-    /// What it does unless the program decides otherwise.
+    /// Describes the signal's usual effect.
     #[must_use]
     pub fn effect(self) -> &'static str {
         match self {
-            Signal::Term => "asks it to end",
-            Signal::Int => "interrupts it, as Ctrl-C does",
-            Signal::Hup => "tells it that its terminal is gone",
-            Signal::Quit => "ends it with a core file",
-            Signal::Kill => "ends it at once",
-            Signal::Stop => "stops it",
-            Signal::Cont => "lets it go on",
-            Signal::Usr1 | Signal::Usr2 => "means what the program says",
+            Signal::Term => "request termination",
+            Signal::Int => "interrupt, like Ctrl-C",
+            Signal::Hup => "terminal hangup",
+            Signal::Quit => "quit with a core dump",
+            Signal::Kill => "kill immediately",
+            Signal::Stop => "stop the process",
+            Signal::Cont => "continue if stopped",
+            Signal::Usr1 | Signal::Usr2 => "user-defined",
         }
     }
 }
 
-/// The name without `SIG`, in capitals.
+/// Formats the signal's name in upper case, without the `SIG` prefix.
 impl fmt::Display for Signal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&format!("{self:?}").to_ascii_uppercase())

@@ -3,7 +3,7 @@
 use crate::app::Pane;
 use crate::event::Key;
 
-/// What a key means while no dialog is open.
+/// The action of a key while no dialog is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Up,
@@ -32,25 +32,25 @@ pub(crate) enum Action {
     Quit,
 }
 
-/// One row of the table.
+/// One key binding.
 #[derive(Debug)]
 pub(crate) struct Binding {
-    /// Any of these keys.
+    /// The keys that trigger the action.
     pub(crate) keys: &'static [Key],
-    /// Does this.
+    /// The action to run.
     pub(crate) action: Action,
-    /// In the words of the help page.
+    /// Description on the help page.
     pub(crate) help: &'static str,
-    /// In one word for the hint line; rows without one are found in the help only.
+    /// One-word label for the hint line; bindings without one appear only on the help page.
     pub(crate) hint: Option<&'static str>,
 }
 
-/// The action of a key, if it has one.
+/// Returns the action bound to a key, if any.
 pub(crate) fn action(key: Key) -> Option<Action> {
     TABLE.iter().find(|binding| binding.keys.contains(&key)).map(|binding| binding.action)
 }
 
-/// The table, in the order of the help page.
+/// All key bindings, in the order of the help page.
 pub(crate) const TABLE: &[Binding] = &[
     row(&[Key::Up, Key::Char('k')], Action::Up, "one row up", None),
     row(&[Key::Down, Key::Char('j')], Action::Down, "one row down", None),
@@ -60,24 +60,24 @@ pub(crate) const TABLE: &[Binding] = &[
     row(&[Key::End, Key::Char('G')], Action::Last, "last row", None),
     row(&[Key::Tab], Action::NextPane, "next pane", Some("pane")),
     row(&[Key::BackTab], Action::PreviousPane, "previous pane", None),
-    row(&[Key::Char('1')], Action::Focus(Pane::Nodes), "nodes; again: nodes only", None),
-    row(&[Key::Char('2')], Action::Focus(Pane::Processes), "processes; again: processes only", None),
-    row(&[Key::Char('3')], Action::Focus(Pane::Flows), "flows; again: flows only", None),
-    row(&[Key::Char('4')], Action::Focus(Pane::Events), "events; again: events only", None),
-    row(&[Key::Esc], Action::Back, "back: whole screen, then without filter", None),
+    row(&[Key::Char('1')], Action::Focus(Pane::Nodes), "focus nodes; press again to zoom", None),
+    row(&[Key::Char('2')], Action::Focus(Pane::Processes), "focus processes; press again to zoom", None),
+    row(&[Key::Char('3')], Action::Focus(Pane::Flows), "focus flows; press again to zoom", None),
+    row(&[Key::Char('4')], Action::Focus(Pane::Events), "focus events; press again to zoom", None),
+    row(&[Key::Esc], Action::Back, "leave zoom, or else clear the filter", None),
     row(&[Key::Enter], Action::Details, "details of the node or process", None),
     row(&[Key::Char('m')], Action::Move, "move the process to another node", Some("move")),
     row(&[Key::Char('h')], Action::Home, "bring the process home", Some("home")),
-    row(&[Key::Char('w')], Action::Why, "why does it move, or not?", Some("why")),
+    row(&[Key::Char('w')], Action::Why, "explain where the process can move", Some("why")),
     row(&[Key::Char('x')], Action::Signal, "send the process a signal (asks first)", Some("signal")),
     row(&[Key::Char('/')], Action::Filter, "filter: user=ana at=n2 state=away, or a word", Some("filter")),
     row(&[Key::Char('s')], Action::Sort, "sort by the next column", Some("sort")),
-    row(&[Key::Char('r')], Action::Reverse, "sort the other way round", None),
-    row(&[Key::Char(' ')], Action::Pause, "hold the picture, or let it run", Some("pause")),
+    row(&[Key::Char('r')], Action::Reverse, "reverse the sort order", None),
+    row(&[Key::Char(' ')], Action::Pause, "pause or resume the display", Some("pause")),
     row(&[Key::Char('+')], Action::Faster, "refresh more often", None),
     row(&[Key::Char('-')], Action::Slower, "refresh less often", None),
     row(&[Key::Char('t')], Action::Theme, "next theme", None),
-    row(&[Key::Char('?')], Action::Help, "this page", Some("help")),
+    row(&[Key::Char('?')], Action::Help, "show this help", Some("help")),
     row(&[Key::Char('q'), Key::Interrupt], Action::Quit, "quit", Some("quit")),
 ];
 
@@ -98,7 +98,7 @@ mod tests {
     fn no_key_has_two_meanings() {
         let all: Vec<Key> = TABLE.iter().flat_map(|binding| binding.keys).copied().collect();
         for (index, key) in all.iter().enumerate() {
-            assert!(!all[..index].contains(key), "{key} stands in the table twice");
+            assert!(!all[..index].contains(key), "{key} is bound twice");
         }
     }
 }

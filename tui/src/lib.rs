@@ -1,6 +1,6 @@
-//! Shows: the terminal dashboard over plain view types.
+//! The terminal dashboard, and the plain view types that it displays.
 //!
-//! The caller sends [`Event`]s with [`model::View`]s in them, and does what the [`Request`]s ask for:
+//! The caller sends [`Event`]s that carry [`model::View`]s, and executes the [`Request`]s that come back:
 //!
 //! ```text
 //! caller --Event--> update(&mut App, Event) --Option<Request>--> caller
@@ -8,7 +8,7 @@
 //!                   draw::frame(&App, &mut Buffer) --> screen: the changed cells only
 //! ```
 //!
-//! [`update`] and [`draw::frame`] know no terminal and no clock; [`run`](fn@run) joins them to one.
+//! [`update`] and [`draw::frame`] use no terminal and no clock; [`run`](fn@run) connects them to both.
 
 #![forbid(unsafe_code)]
 

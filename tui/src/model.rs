@@ -1,7 +1,7 @@
-//! What the dashboard shows: plain view types, also what the command line prints with `--json`.
+//! Plain view types: the data that the dashboard displays and the command line prints with `--json`.
 //!
-//! They know nothing of the cluster; the agent fills them. Quantities carry their unit in the name and unknown
-//! ones are `None`. No field is skipped when it is encoded, so a format without field names can carry them too.
+//! These types do not depend on the cluster code; the agent fills them in. Field names include the unit, and unknown
+//! values are `None`. Serialization skips no field, so formats without field names work too.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,36 +13,36 @@ pub use conversation::{Conversation, Talker};
 pub use happenings::{EventLevel, LoggedEvent, MoveInProgress};
 pub use lineage::Lineage;
 
-/// The version of these types; it changes when a reader of version 1 would misread them.
+/// Version of these types; it changes when a reader of version 1 would misinterpret them.
 pub const VIEW_VERSION: u32 = 1;
 
-/// Samples that a load history keeps at most: five minutes at one per second.
+/// Maximum number of samples in a load history: five minutes at one per second.
 pub const HISTORY_MAX: usize = 300;
 
-/// Everything one agent knows at one moment.
+/// A snapshot of the cluster as one agent sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct View {
-    /// [`VIEW_VERSION`].
+    /// Format version: [`VIEW_VERSION`].
     pub v: u32,
     /// The cluster's name.
     pub cluster: String,
-    /// The node whose agent made this view.
+    /// The node whose agent built this view.
     pub node: String,
-    /// When it was made, in milliseconds since 1970-01-01 UTC.
+    /// Time of the snapshot, in milliseconds since 1970-01-01 UTC.
     pub taken_at_unix_ms: u64,
-    /// The members, in the order in which they are to be shown.
+    /// The cluster's members, in display order.
     pub nodes: Vec<Node>,
-    /// The processes in homing's care.
+    /// The managed processes.
     pub processes: Vec<Process>,
     /// Traffic between nodes.
     pub flows: Vec<Flow>,
-    /// What happened lately, oldest first.
+    /// Recent events, oldest first.
     pub events: Vec<LoggedEvent>,
-    /// Moves under way.
+    /// Migrations in progress.
     pub moves: Vec<MoveInProgress>,
-    /// The processes among them that may do less at home while they are away.
+    /// The processes whose system calls at home are restricted while they are away.
     pub confined: Vec<Confined>,
-    /// Parent, job and obstacle of the processes, as far as their homes report them.
+    /// Parent, job and migration blocker of each process, where its home reports them.
     #[serde(default)]
     pub lineage: Vec<Lineage>,
 }
@@ -68,45 +68,45 @@ impl Default for View {
 /// How a process is confined while it is away.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confined {
-    /// Which process.
+    /// The confined process.
     pub process: ProcessRef,
-    /// The profile's name.
+    /// Name of the confinement profile.
     pub profile: String,
-    /// Calls that were refused since it left.
+    /// Number of system calls refused since the process left home.
     pub refused_calls: u64,
 }
 
 /// One machine of the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its name, unique in the cluster.
+    /// Node name, unique in the cluster.
     pub name: String,
-    /// Whether it answers.
+    /// Reachability of the node.
     pub state: NodeState,
-    /// Why no programs of others come there by themselves, if somebody has said so.
+    /// Why load balancing sends no guest processes to this node, if it has been closed.
     pub closed: Option<Closed>,
-    /// Busy share of all its processors, 0 to 100; `None` when not known.
+    /// CPU usage across all cores, 0 to 100; `None` if unknown.
     pub cpu_percent: Option<f32>,
-    /// Processors.
+    /// Number of CPUs.
     pub cpus: u32,
-    /// Memory in use; `None` when not known.
+    /// Memory in use; `None` if unknown.
     pub mem_used_bytes: Option<u64>,
-    /// Memory it has; `None` when not known.
+    /// Total memory; `None` if unknown.
     pub mem_total_bytes: Option<u64>,
-    /// Processes that have their home elsewhere and their body here.
+    /// Number of processes from other homes that run on this node.
     pub guests: u32,
-    /// Processes that have their home here and their body elsewhere.
+    /// Number of this node's own processes that run elsewhere.
     pub away: u32,
-    /// Round trip from this view's node; `None` for the node itself and for silent ones.
+    /// Round-trip time from the view's node; `None` for that node itself and for unresponsive nodes.
     pub rtt_ms: Option<f32>,
-    /// When it was last heard of, in milliseconds since 1970-01-01 UTC; `None` if never.
+    /// Time of the last message from the node, in milliseconds since 1970-01-01 UTC; `None` if there was none.
     pub last_seen_unix_ms: Option<u64>,
-    /// `cpu_percent` once a second, newest last, at most [`HISTORY_MAX`].
+    /// `cpu_percent` sampled once a second, newest last, at most [`HISTORY_MAX`] samples.
     pub load_history: Vec<f32>,
 }
 
 impl Node {
-    /// The word that tables show.
+    /// Returns the node's state as shown in tables, or the reason why it is closed if it is otherwise healthy.
     #[must_use]
     pub fn word(&self) -> &'static str {
         match self.closed {
@@ -116,20 +116,20 @@ impl Node {
     }
 }
 
-/// Why a node that answers takes nobody.
+/// Why a reachable node accepts no guest processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Closed {
-    /// It is to be empty.
+    /// The node is being kept empty (`homing drain`).
     Drained,
-    /// Its owner is at work at it.
+    /// The node's owner has reclaimed it for their own use.
     Reclaimed,
-    /// Its administrator lets no guests in.
+    /// The node's administrator has blocked guest processes.
     Blocked,
 }
 
 impl Closed {
-    /// The word that tables show.
+    /// Returns the reason as shown in tables.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -140,22 +140,22 @@ impl Closed {
     }
 }
 
-/// Whether a node answers.
+/// Reachability of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
-    /// It answers.
+    /// The node responds.
     Ok,
-    /// It missed some answers; nothing is decided.
+    /// The node has missed some replies, but is not yet declared lost.
     Suspect,
-    /// It does not answer.
+    /// The node does not respond.
     Lost,
-    /// It answers others, and not the node whose view this is.
+    /// The node responds to others, but not to the node that built this view.
     Unreached,
 }
 
 impl NodeState {
-    /// The word that tables show.
+    /// Returns the state as shown in tables.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -167,76 +167,76 @@ impl NodeState {
     }
 }
 
-/// One process, named by the pid that everyone knows: that of its home.
+/// One process, identified by its PID at home.
 ///
-/// Agents send it to each other, so it never gets another field: what is new stands in [`View`] beside it.
+/// Agents exchange this type, so it must never gain a field; put new data in [`View`] instead.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Process {
-    /// The pid at home.
+    /// PID at home.
     pub pid: u32,
-    /// Its command with arguments, as far as known; may hold any character.
+    /// Command line, as far as it is known; may contain any character.
     pub command: String,
-    /// The user's name at home, or the number when it has none.
+    /// The owner's user name at home, or the numeric UID if there is no name.
     pub user: String,
     /// The home node.
     pub home: String,
-    /// The node where its body is.
+    /// The node where the body runs.
     pub at: String,
-    /// What it does.
+    /// Migration state.
     pub state: ProcessState,
-    /// Processor time of the body, 100 for one whole processor; `None` when not known.
+    /// CPU usage of the body, where 100 is one full core; `None` if unknown.
     pub cpu_percent: Option<f32>,
-    /// Threads.
+    /// Number of threads.
     pub threads: u32,
-    /// Resident memory of the body; `None` when not known.
+    /// Resident memory of the body; `None` if unknown.
     pub rss_bytes: Option<u64>,
     /// Forwarded system calls per second.
     pub calls_per_s: f32,
-    /// Payload of those calls, both ways.
+    /// Payload bytes per second of the forwarded calls, in both directions.
     pub call_bytes_per_s: f32,
-    /// Forwarded calls since its last move that have left something behind: what a second run would do twice.
+    /// Number of forwarded calls with side effects since the last migration, which a re-execution would repeat.
     pub effects: u64,
-    /// The epoch of its residence; 0 before the first move.
+    /// Epoch of the current placement; 0 before the first migration.
     pub epoch: u64,
-    /// How long its last move stopped it, in microseconds; `None` before the first move.
+    /// How long the last migration paused the process, in microseconds; `None` before the first migration.
     pub last_pause_us: Option<u64>,
-    /// Completed moves.
+    /// Number of completed migrations.
     pub moves: u32,
 }
 
 impl Process {
-    /// Its name in the cluster: a pid alone is unique at its home only.
+    /// Returns the cluster-wide identifier of the process. A PID alone is unique only on its home node.
     #[must_use]
     pub fn id(&self) -> ProcessRef {
         ProcessRef { home: self.home.clone(), pid: self.pid }
     }
 }
 
-/// Which process: the pid at its home.
+/// Cluster-wide identifier of a process: its home node and its PID there.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProcessRef {
     /// The home node.
     pub home: String,
-    /// The pid there.
+    /// PID on the home node.
     pub pid: u32,
 }
 
-/// What a process does.
+/// Migration state of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProcessState {
-    /// It runs at home, untouched.
+    /// The process runs natively at home.
     Home,
-    /// Its body runs at a guest node.
+    /// The body runs on a guest node.
     Away,
-    /// A move is under way.
+    /// A migration is in progress.
     Moving,
-    /// Its body stands still until its guest node answers again.
+    /// The body is frozen until its guest node is reachable again.
     Frozen,
 }
 
 impl ProcessState {
-    /// The word that tables show.
+    /// Returns the state as shown in tables.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -251,11 +251,11 @@ impl ProcessState {
 /// Traffic from one node to another.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Flow {
-    /// The node that sends.
+    /// The sending node.
     pub from: String,
-    /// The node that receives.
+    /// The receiving node.
     pub to: String,
-    /// What is sent.
+    /// Kind of traffic.
     pub kind: FlowKind,
     /// Calls or messages per second; 0 for pages.
     pub calls_per_s: f32,
@@ -263,20 +263,20 @@ pub struct Flow {
     pub bytes_per_s: f32,
 }
 
-/// What a flow carries.
+/// Kind of traffic in a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FlowKind {
     /// System calls from a body to its deputy, with their results.
     Calls,
-    /// Memory of a process on the move.
+    /// Memory of a migrating process.
     Pages,
-    /// Mail between ports.
+    /// Messages between ports.
     Mail,
 }
 
 impl FlowKind {
-    /// The word that tables show.
+    /// Returns the kind as shown in tables.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {

@@ -1,14 +1,14 @@
-//! When to draw: at once for keys, at the chosen rate for views, and once a storm of resizes is over.
+//! Decides when to redraw: immediately after a key, at the refresh rate for views, and after a burst of resizes ends.
 
 use std::time::Duration;
 
-/// A size is drawn when it stood still for this long.
+/// How long the terminal size must be stable before a redraw.
 pub(crate) const RESIZE_QUIET: Duration = Duration::from_millis(50);
 
-/// Frames that follow keys are at least this far apart: a held key must not flood the terminal.
+/// Minimum interval between redraws caused by keys, so that a held key does not flood the terminal.
 const KEY_FRAME_MIN: Duration = Duration::from_millis(33);
 
-/// Decides, on the times it is told; all are counted from the dashboard's beginning.
+/// Schedules redraws. The caller supplies all times, measured from the start of the dashboard.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     drawn: Option<Duration>,
@@ -18,30 +18,30 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// Something changed by itself; at most `rate_hz` frames per second follow.
+    /// Schedules a redraw for a change that the user did not cause, at no more than `rate_hz` frames per second.
     pub(crate) fn changed(&mut self, now: Duration, rate_hz: f32) {
         self.want(now, Duration::from_secs_f32(1.0 / rate_hz));
     }
 
-    /// The user did something.
+    /// Schedules a prompt redraw after user input.
     pub(crate) fn urgent(&mut self, now: Duration) {
         self.want(now, KEY_FRAME_MIN);
     }
 
-    /// The terminal has a new size.
+    /// Schedules a redraw after the terminal was resized.
     pub(crate) fn resized(&mut self, now: Duration) {
         self.resized = Some(now);
         self.urgent(now);
     }
 
-    /// How long nothing needs to be drawn; `None` if nothing waits to be.
+    /// Returns the time until the next redraw; `None` if none is scheduled.
     pub(crate) fn wait(&self, now: Duration) -> Option<Duration> {
         let due = self.due?;
         let quiet = self.resized.map_or(due, |resized| resized + RESIZE_QUIET);
         Some(due.max(quiet).saturating_sub(now))
     }
 
-    /// A frame was drawn.
+    /// Records that a frame was drawn.
     pub(crate) fn drawn(&mut self, now: Duration) {
         *self = Pace { drawn: Some(now), due: None, resized: None };
     }
@@ -65,7 +65,7 @@ mod tests {
         let mut pace = Pace::default();
         assert_eq!(pace.wait(ms(0)), None);
         pace.changed(ms(0), 2.0);
-        assert_eq!(pace.wait(ms(0)), Some(ms(0)), "the first one is not delayed");
+        assert_eq!(pace.wait(ms(0)), Some(ms(0)), "the first frame must not be delayed");
         pace.drawn(ms(0));
         assert_eq!(pace.wait(ms(0)), None);
         pace.changed(ms(100), 2.0);
@@ -74,7 +74,7 @@ mod tests {
         assert_eq!(pace.wait(ms(110)), Some(ms(0)));
         pace.drawn(ms(110));
         pace.urgent(ms(120));
-        assert_eq!(pace.wait(ms(120)), Some(ms(23)), "a held key");
+        assert_eq!(pace.wait(ms(120)), Some(ms(23)), "a held key must be rate-limited");
     }
 
     #[test]

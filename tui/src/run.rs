@@ -1,4 +1,4 @@
-//! The loop: events in, requests out, frames on the terminal when something changed.
+//! The main loop: receives events, emits requests, and redraws the terminal when something has changed.
 
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::{Duration, Instant};
@@ -10,26 +10,26 @@ use crate::pace::Pace;
 use crate::screen::Screen;
 use crate::terminal::{Terminal, TerminalError};
 
-/// How long the caller's events may wait: the time that one look for keys takes at most.
+/// Timeout of one poll for keys, and therefore the longest delay of the caller's events.
 const LOOK_MAX: Duration = Duration::from_millis(50);
 
-/// What the user is told when the caller's end of the events is gone.
-const SOURCE_ENDED: &str = "it went away; start the dashboard again";
+/// Message shown when the caller has dropped its end of the event channel.
+const SOURCE_ENDED: &str = "agent connection closed; restart the dashboard";
 
-/// Keys, and as many events of the caller, that are handled before the screen gets its turn.
+/// Maximum number of keys handled between two redraws; the limit for keys and caller events together is twice this.
 const BATCH_MAX: usize = 256;
 
-/// How often the time is told, for messages to disappear.
+/// Interval between periodic redraws, which clear expired notices.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Runs the dashboard until the user quits or `events` brings [`Event::Stop`]. Each request but the last,
-/// [`Request::Quit`], goes to `ask`, which must not block; its result comes back as [`Event::RequestDone`].
+/// Runs the dashboard until the user quits or `events` delivers [`Event::Stop`]. Every request except [`Request::Quit`]
+/// is passed to `on_request`, which must not block; the result comes back as [`Event::RequestDone`].
 ///
-/// When the other end of `events` is dropped the dashboard goes on and says that the agent is not reachable.
+/// If the sender of `events` is dropped, the dashboard keeps running and reports the agent as unreachable.
 ///
 /// # Errors
 ///
-/// When the terminal cannot be read or drawn on. It is restored in any case, as `terminal` is dropped.
+/// Fails if the terminal cannot be read or written. The terminal is always restored, because `terminal` is dropped.
 pub fn run(
     terminal: Terminal,
     mut app: App,
@@ -84,7 +84,7 @@ pub fn run(
             match update(&mut app, event) {
                 None => {}
                 Some(Request::Quit) => return Ok(()),
-                // Nobody is left to do it, so nobody would tell the user.
+                // Nothing is left to execute the request and report back, so fail it here.
                 Some(request) if source_ended => {
                     update(&mut app, Event::RequestDone(request, Err(SOURCE_ENDED.to_owned())));
                 }

@@ -1,8 +1,8 @@
-//! Values for unit tests.
+//! Fixtures for unit tests.
 
 use crate::model::{Process, ProcessState};
 
-/// A process of which only the name matters.
+/// Returns a process with the given identity and location, and defaults for everything else.
 pub(crate) fn process(pid: u32, command: &str, home: &str, at: &str) -> Process {
     Process {
         pid,

@@ -1,4 +1,4 @@
-//! Frames on a terminal: only what changed is written, and every frame as one synchronized update.
+//! Writes frames to a terminal: only the changed cells, and each frame as one synchronized update.
 
 use std::io::{self, Write};
 
@@ -8,29 +8,29 @@ use ratatui::crossterm::queue;
 use ratatui::crossterm::terminal::{BeginSynchronizedUpdate, EndSynchronizedUpdate};
 use ratatui::layout::Rect;
 
-/// A terminal that knows what it shows.
+/// A terminal writer that remembers the last frame.
 #[derive(Debug)]
 pub struct Screen<W> {
     out: W,
-    /// What the terminal shows; `None` when that is not known.
+    /// The terminal's current contents; `None` if unknown.
     shown: Option<Buffer>,
 }
 
 impl<W: Write> Screen<W> {
-    /// A screen whose content is not known, so that the first frame is drawn in full.
+    /// Creates a screen with unknown contents, so that the first frame is drawn in full.
     pub fn new(out: W) -> Screen<W> {
         Screen { out, shown: None }
     }
 
-    /// Shows what `draw` puts into a buffer of this size and returns the bytes written: none at all if the terminal
-    /// shows that already.
+    /// Displays what `draw` renders into a buffer of the given size. Returns the number of bytes written, which is 0 if
+    /// nothing changed.
     ///
     /// A frame is composed in memory and written at once, so a panic or an error while drawing leaves no
     /// synchronized update open.
     ///
     /// # Errors
     ///
-    /// When the terminal cannot be written to; the next frame is then drawn in full.
+    /// Fails if the terminal cannot be written to; the next frame is then drawn in full.
     pub fn show(&mut self, width: u16, height: u16, draw: impl FnOnce(&mut Buffer)) -> io::Result<usize> {
         let area = Rect::new(0, 0, width, height);
         let mut wanted = Buffer::empty(area);
@@ -76,7 +76,7 @@ mod tests {
         assert_eq!(screen.show(20, 3, write("hello")).unwrap(), 0);
         let small = screen.show(20, 3, write("hallo")).unwrap();
         assert!((1..60).contains(&small), "one cell took {small} bytes");
-        assert!(screen.show(21, 3, write("hallo")).unwrap() > small, "a new size is drawn in full");
+        assert!(screen.show(21, 3, write("hallo")).unwrap() > small, "a resize must redraw the whole frame");
     }
 
     #[test]
@@ -93,7 +93,7 @@ mod tests {
         }
     }
 
-    /// Fails from the second write on.
+    /// A writer whose second write fails.
     struct Breaking(u32);
 
     impl Write for Breaking {

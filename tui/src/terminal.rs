@@ -1,4 +1,4 @@
-//! The real terminal: taken over and, whatever happens, given back as it was.
+//! Puts the real terminal into raw mode and restores it on every exit path.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
@@ -14,57 +14,57 @@ use ratatui::crossterm::{event, execute};
 
 use crate::event::{Event, Key};
 
-/// Bytes of messages that are held back while the dashboard is on the screen; later ones are dropped.
+/// Maximum bytes of panic messages buffered while the dashboard is on screen; later messages are dropped.
 const HELD_BACK_MAX: usize = 64 << 10;
 
-/// The thread whose [`Terminal`] holds the terminal, if one does.
+/// The thread that owns the active [`Terminal`], if any.
 static OWNER: Mutex<Option<ThreadId>> = Mutex::new(None);
 
-/// Messages of panics in other threads, printed when the terminal is given back.
+/// Panic messages from other threads, printed when the terminal is restored.
 static HELD_BACK: Mutex<String> = Mutex::new(String::new());
 
-/// The terminal of this process in raw mode, on its alternate screen; given back when dropped and on a panic.
+/// Guard that keeps this process's terminal in raw mode on the alternate screen. Restores it on drop and on a panic.
 #[derive(Debug)]
 pub struct Terminal(());
 
-/// What can go wrong with a terminal.
+/// An error while using the terminal.
 #[derive(Debug, thiserror::Error)]
 pub enum TerminalError {
-    /// Standard output leads elsewhere.
+    /// Standard output is not a terminal.
     #[error(
-        "the dashboard needs a terminal and standard output is none; `homing ps --json` prints the same as text"
+        "the dashboard needs a terminal, but standard output is not one; `homing ps --json` prints the same data"
     )]
     NotATerminal,
-    /// It could not be put into raw mode.
-    #[error("could not take over the terminal; is it a full one? (TERM is {term:?})")]
+    /// The terminal could not be put into raw mode.
+    #[error("could not put the terminal into raw mode; is it a full-featured terminal? (TERM is {term:?})")]
     Enter {
         /// The value of `TERM`.
         term: String,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
     /// Keys could not be read.
-    #[error("could not read keys from the terminal; is it still there?")]
+    #[error("could not read keys from the terminal; was it closed?")]
     Read(#[source] io::Error),
     /// A frame could not be written.
-    #[error("could not draw on the terminal; is it still there?")]
+    #[error("could not write to the terminal; was it closed?")]
     Draw(#[source] io::Error),
 }
 
 impl Terminal {
-    /// Takes the terminal over.
+    /// Switches the terminal to raw mode and the alternate screen.
     ///
     /// # Errors
     ///
-    /// [`TerminalError::NotATerminal`] and [`TerminalError::Enter`]; nothing is changed then.
+    /// Returns [`TerminalError::NotATerminal`] or [`TerminalError::Enter`], and leaves the terminal unchanged.
     pub fn enter() -> Result<Terminal, TerminalError> {
         if !io::stdout().is_terminal() {
             return Err(TerminalError::NotATerminal);
         }
         restore_on_panic();
         *lock(&OWNER) = Some(thread::current().id());
-        // From here on the guard puts back whatever was done.
+        // From here on, dropping the guard undoes any partial setup.
         let terminal = Terminal(());
         let entered = enable_raw_mode().and_then(|()| execute!(io::stdout(), EnterAlternateScreen, Hide));
         entered.map_err(|source| TerminalError::Enter {
@@ -74,17 +74,17 @@ impl Terminal {
         Ok(terminal)
     }
 
-    /// Its present size in columns and rows.
+    /// Returns the current size in columns and rows.
     pub(crate) fn size(&self) -> Result<(u16, u16), TerminalError> {
         size().map_err(TerminalError::Draw)
     }
 
-    /// Where frames are written.
+    /// Returns the writer for frames.
     pub(crate) fn output(&self) -> impl Write + use<> {
         io::stdout()
     }
 
-    /// The next key or resize within this time.
+    /// Waits up to `timeout` for the next key or resize.
     pub(crate) fn next_event(&self, within: Duration) -> Result<Option<Event>, TerminalError> {
         if !event::poll(within).map_err(TerminalError::Read)? {
             return Ok(None);
@@ -99,19 +99,19 @@ impl Drop for Terminal {
     }
 }
 
-/// Gives the terminal back as it was, if a [`Terminal`] holds it: for a caller that ends without unwinding, as
-/// after SIGTERM. A second call does nothing.
+/// Restores the terminal if a [`Terminal`] is active. Meant for callers that exit without unwinding, for example after
+/// SIGTERM. A second call does nothing.
 pub fn restore() {
     if lock(&OWNER).take().is_some() {
-        // The terminal may be gone; there is nobody to tell then.
+        // The terminal may be gone, in which case there is nowhere to report an error.
         let _ = execute!(io::stdout(), EndSynchronizedUpdate, Show, LeaveAlternateScreen);
         let _ = disable_raw_mode();
         let _ = io::stderr().write_all(std::mem::take(&mut *lock(&HELD_BACK)).as_bytes());
     }
 }
 
-/// The message of a panic must appear on the ordinary screen: the terminal is restored before it if the dashboard's
-/// own thread panics, and the message waits until the dashboard ends if another one does.
+/// Installs a panic hook so that panic messages appear on the normal screen. If the dashboard's own thread panics, the
+/// terminal is restored first; if another thread does, the message is deferred until the dashboard exits.
 fn restore_on_panic() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {

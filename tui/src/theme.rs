@@ -1,11 +1,11 @@
-//! Colours by role. Plain text keeps the terminal's own colours, no background is ever set, and every state has a
-//! word or a sign as well, so a theme only adds emphasis.
+//! Styles by role. Plain text keeps the terminal's own colours, no background is ever set, and every state also has a
+//! label or marker, so a theme only adds emphasis.
 
 use ratatui::style::{Color, Modifier, Style};
 
 use crate::model::{EventLevel, NodeState, ProcessState};
 
-/// A choice of colours.
+/// A colour scheme.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Theme {
     /// The terminal's own colours and the six plain ANSI ones.
@@ -15,7 +15,7 @@ pub enum Theme {
 }
 
 impl Theme {
-    /// The theme for a user who set `NO_COLOR` to a non-empty value, or did not.
+    /// Returns `Mono` if `NO_COLOR` is set to a non-empty value, otherwise `Default`.
     #[must_use]
     pub fn from_environment() -> Theme {
         match std::env::var_os("NO_COLOR") {
@@ -24,7 +24,7 @@ impl Theme {
         }
     }
 
-    /// The one after this.
+    /// Returns the next theme in the cycle.
     #[must_use]
     pub fn next(self) -> Theme {
         match self {
@@ -33,7 +33,7 @@ impl Theme {
         }
     }
 
-    /// Its name.
+    /// Returns the theme's name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -42,48 +42,48 @@ impl Theme {
         }
     }
 
-    /// Text that needs no emphasis.
+    /// Style of text that needs no emphasis.
     pub(crate) fn plain(self) -> Style {
         Style::new()
     }
 
-    /// Column titles and names of fields.
+    /// Style of column titles and field names.
     pub(crate) fn heading(self) -> Style {
         self.tinted(Color::Cyan).add_modifier(Modifier::BOLD)
     }
 
-    /// The title of a pane.
+    /// Style of a pane's title.
     pub(crate) fn title(self, focused: bool) -> Style {
         let bold = Style::new().add_modifier(Modifier::BOLD);
         if focused { bold.add_modifier(Modifier::REVERSED) } else { bold }
     }
 
-    /// The frame of a pane.
+    /// Style of a pane's border.
     pub(crate) fn frame(self, focused: bool) -> Style {
         if focused { self.tinted(Color::Cyan) } else { self.plain() }
     }
 
-    /// The selected row of the pane that has the keys.
+    /// Style of the selected row in the focused pane.
     pub(crate) fn selected(self) -> Style {
         Style::new().add_modifier(Modifier::REVERSED)
     }
 
-    /// What must not be overlooked.
+    /// Style of errors and other alerts.
     pub(crate) fn alarm(self) -> Style {
         self.tinted(Color::Red).add_modifier(Modifier::BOLD)
     }
 
-    /// A graph.
+    /// Style of graphs.
     pub(crate) fn graph(self) -> Style {
         self.tinted(Color::Blue)
     }
 
-    /// A key in the hint line.
+    /// Style of a key in the hint line.
     pub(crate) fn key(self) -> Style {
         self.tinted(Color::Cyan).add_modifier(Modifier::BOLD)
     }
 
-    /// A node's state.
+    /// Style of a node's state.
     pub(crate) fn node(self, state: NodeState) -> Style {
         match state {
             NodeState::Ok => self.tinted(Color::Green),
@@ -94,7 +94,7 @@ impl Theme {
         }
     }
 
-    /// A process's state.
+    /// Style of a process's state.
     pub(crate) fn process(self, state: ProcessState) -> Style {
         match state {
             ProcessState::Home => self.plain(),
@@ -104,7 +104,7 @@ impl Theme {
         }
     }
 
-    /// An event.
+    /// Style of an event of the given level.
     pub(crate) fn event(self, level: EventLevel) -> Style {
         match level {
             EventLevel::Info => self.plain(),

@@ -1,4 +1,4 @@
-//! What the user sees: whole pictures at three sizes in two states, and what must hold for every picture.
+//! Snapshot tests of whole screens at three sizes in two states, and invariants of every rendered screen.
 
 mod common;
 
@@ -63,7 +63,7 @@ fn small_terminals_show_one_pane_without_frames() {
     insta::assert_snapshot!("small_nodes_50x8", text(&picture(&app, 50, 8)));
 }
 
-/// Every state must be told by a word or a sign: the text alone differs when nothing but the state does.
+/// Every state must be shown by a label or marker: changing only the state must change the text.
 #[test]
 fn states_differ_without_colours() {
     let shown = |change: &dyn Fn(&mut View)| {

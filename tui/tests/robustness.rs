@@ -1,4 +1,4 @@
-//! Any size, any text, any amount: no panic, and nothing that a terminal would obey.
+//! Tests that no terminal size, text or number causes a panic or lets control sequences reach the terminal.
 
 mod common;
 
@@ -27,7 +27,7 @@ fn a_thousand_sizes_do_no_harm() {
         }
         let mut screen = Screen::new(Vec::new());
         for step in 0..1_000_u32 {
-            // A walk through all small sizes and many large ones, with jumps; 0 is what a dying terminal reports.
+            // Jump through all small sizes and many large ones; a terminal that is closing reports 0.
             let columns = u16::try_from(step * 37 % 211).unwrap();
             let rows = u16::try_from(step * 23 % 67).unwrap();
             update(&mut app, Event::Resize { columns, rows });

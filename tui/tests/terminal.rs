@@ -1,7 +1,7 @@
-//! The dashboard on a terminal, as its bytes and its modes show it: the example runs on a pseudoterminal.
+//! Runs the demo example on a pseudoterminal and checks its output bytes and terminal modes.
 //!
-//! Only changed cells are written, so a text is found in the output only if all its cells change.
-#![allow(clippy::unwrap_used, reason = "the helpers outside the tests are tests as well")]
+//! Only changed cells are written, so a text appears in the output only if all of its cells change.
+#![allow(clippy::unwrap_used, reason = "helper functions outside the tests are test code too")]
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Termios, Winsize, tcgetattr, tcsetwinsize};
 
-/// Nothing here takes so long on any machine.
+/// Timeout for every wait, generous enough for any machine.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 const BEGIN: &str = "\x1b[?2026h";
@@ -23,7 +23,7 @@ const END: &str = "\x1b[?2026l";
 const LEAVE: &str = "\x1b[?1049l";
 const SHOW_CURSOR: &str = "\x1b[?25h";
 
-/// A program on a terminal of its own; killed when dropped.
+/// A program running on its own pseudoterminal; killed when dropped.
 struct Session {
     keyboard: File,
     terminal: OwnedFd,
@@ -63,7 +63,7 @@ impl Session {
     fn resize(&mut self, columns: u16, rows: u16) {
         let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         tcsetwinsize(&self.terminal, size).unwrap();
-        // It is not the controlling terminal of the program, so the kernel does not tell it.
+        // This is not the program's controlling terminal, so the kernel sends no SIGWINCH.
         kill_process(Pid::from_child(&self.child), Signal::WINCH).unwrap();
     }
 
@@ -71,7 +71,7 @@ impl Session {
         self.keyboard.write_all(keys.as_bytes()).unwrap();
     }
 
-    /// Reads until the output from now on contains the text and its frame is complete.
+    /// Reads until the new output contains `text` and ends with a complete frame.
     fn expect(&mut self, text: &str) {
         let start = self.output.len();
         let deadline = Instant::now() + DEADLINE;
@@ -82,11 +82,11 @@ impl Session {
             }
             let shown = shown.into_owned();
             let left = deadline.saturating_duration_since(Instant::now());
-            assert!(self.read(left) > 0, "no {text:?} in {shown:?}");
+            assert!(self.read(left) > 0, "{text:?} did not appear in the output: {shown:?}");
         }
     }
 
-    /// Reads what comes within this time and returns the number of bytes, 0 if none came.
+    /// Reads output for up to `timeout` and returns the number of bytes, 0 if none arrived.
     fn read(&mut self, within: Duration) -> usize {
         let mut ready = [PollFd::new(&self.keyboard, PollFlags::IN)];
         if poll(&mut ready, Some(&within.try_into().unwrap())).unwrap() == 0 {
@@ -98,7 +98,7 @@ impl Session {
         count
     }
 
-    /// The program's end, and everything that it wrote.
+    /// Waits for the program to exit and returns its status and all of its output.
     fn end(&mut self) -> (ExitStatus, String) {
         let deadline = Instant::now() + DEADLINE;
         loop {
@@ -107,7 +107,7 @@ impl Session {
                 while self.read(Duration::ZERO) > 0 {}
                 return (status, String::from_utf8_lossy(&self.output).into_owned());
             }
-            assert!(Instant::now() < deadline, "the dashboard did not end");
+            assert!(Instant::now() < deadline, "the dashboard did not exit");
         }
     }
 
@@ -118,13 +118,13 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // It has ended already in every test that passes.
+        // In a passing test the program has exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// The example, which is built together with the tests and stands beside them.
+/// Returns the path of the demo example, which cargo builds together with the tests.
 fn demo() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.parent().unwrap().parent().unwrap().join("examples/demo")
@@ -152,8 +152,8 @@ fn a_panic_gives_the_terminal_back_before_its_message() {
     let (status, output) = session.end();
     assert!(!status.success(), "{status}");
     assert_eq!(format!("{:?}", session.modes()), session.modes_before);
-    let (_, after) = output.split_once(LEAVE).expect("the alternate screen is left");
-    assert!(after.contains("was asked for"), "{after:?}");
+    let (_, after) = output.split_once(LEAVE).expect("the dashboard must leave the alternate screen");
+    assert!(after.contains("deliberate panic on request"), "{after:?}");
 }
 
 #[test]
@@ -164,15 +164,15 @@ fn every_frame_is_one_synchronized_update_and_nothing_is_written_when_nothing_ch
     session.expect("Keys");
     session.press("\x1b");
     session.expect(END);
-    // At least two views arrive in this time, each like the one before.
-    assert_eq!(session.read(Duration::from_millis(2_500)), 0, "an idle dashboard writes");
+    // At least two views arrive in this time, each identical to the previous one.
+    assert_eq!(session.read(Duration::from_millis(2_500)), 0, "an idle dashboard must not write anything");
     session.press("q");
     let (_, output) = session.end();
     let mut outside = String::new();
     let mut rest = output.as_str();
     while let Some((before, frame)) = rest.split_once(BEGIN) {
         outside.push_str(before);
-        rest = frame.split_once(END).expect("a frame ends").1;
+        rest = frame.split_once(END).expect("every frame must be terminated").1;
     }
     outside.push_str(rest);
     assert_eq!(outside, format!("\x1b[?1049h\x1b[?25l{END}{SHOW_CURSOR}{LEAVE}"));
@@ -199,7 +199,7 @@ fn a_source_that_ends_is_told_and_the_dashboard_goes_on() {
     let mut session = Session::start("ends 1");
     session.expect("agent not reachable");
     session.press("h");
-    session.expect("home to n1: it went away");
+    session.expect("home to n1: agent connection closed");
     session.press("q");
     assert!(session.end().0.success());
 }

@@ -1,4 +1,4 @@
-//! How events change the state and what is asked for, as a user at the keys would see it.
+//! Tests how events change the state and which requests they produce, from the user's point of view.
 
 mod common;
 
@@ -8,7 +8,7 @@ use common::{busy, picture, showing, text};
 use tui::model::{LoggedEvent, Process, ProcessRef, View};
 use tui::{App, Event, Key, Request, Signal, update};
 
-/// The processes by cpu, as they stand in the table at the start.
+/// PIDs of the first two rows of the process table, which is initially sorted by CPU usage.
 const BLENDER: u32 = 41207;
 const GMX: u32 = 41310;
 
@@ -44,13 +44,13 @@ fn keys_lead_to_requests() {
         ("h", Some(Request::Home { process: alpha(BLENDER) })),
         ("jh", Some(Request::Home { process: alpha(GMX) })),
         ("w", Some(Request::Why { process: alpha(BLENDER) })),
-        // Blender is at bravo and delta is lost: alpha and charlie are left.
+        // Blender runs on bravo and delta is lost, so the menu offers alpha and charlie.
         ("m⏎", Some(Request::Move { process: alpha(BLENDER), node: "alpha".into() })),
         ("m↓⏎", Some(Request::Move { process: alpha(BLENDER), node: "charlie".into() })),
         ("mb⏎", Some(Request::Move { process: alpha(BLENDER), node: "charlie".into() })),
         ("m⎋", None),
         ("mq", None),
-        // The confirmation opened just now, so whatever follows at once was typed ahead.
+        // The confirmation has only just opened, so the following key is ignored as type-ahead.
         ("x⏎y", None),
         ("x⏎⏎", None),
         ("/xz⏎h", None),
@@ -71,7 +71,7 @@ fn a_signal_is_sent_after_a_yes_only() {
     press(&mut app, "x↓↓↓↓⏎");
     assert!(shown(&app).contains("Send KILL to 41207"), "{}", shown(&app));
     update(&mut app, second(1));
-    assert_eq!(press(&mut app, "⏎"), None, "no is the default");
+    assert_eq!(press(&mut app, "⏎"), None, "the confirmation must default to no");
     press(&mut app, "x⏎");
     update(&mut app, second(2));
     let expected = Request::Signal { process: alpha(BLENDER), signal: Signal::Term };
@@ -88,7 +88,7 @@ fn the_selection_stays_with_its_process() {
     assert_eq!(press(&mut app, "h"), Some(Request::Home { process: alpha(GMX) }));
     view.processes.remove(1);
     update(&mut app, Event::View(view));
-    assert_eq!(press(&mut app, "h"), Some(Request::Home { process: alpha(BLENDER) }), "its neighbour");
+    assert_eq!(press(&mut app, "h"), Some(Request::Home { process: alpha(BLENDER) }), "the neighbouring process must be selected");
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn an_agent_that_is_silent_is_told_and_forgiven() {
     let mut app = showing(busy());
     update(&mut app, Event::Disconnected("no such socket".into()));
     assert!(shown(&app).contains("agent not reachable (as of 12:04:31): no such socket"));
-    assert!(shown(&app).contains("blender"), "the last view stays");
+    assert!(shown(&app).contains("blender"), "the last view must stay on screen");
     update(&mut app, Event::View(busy()));
     assert!(!shown(&app).contains("not reachable"));
 }
@@ -118,7 +118,7 @@ fn a_view_of_another_version_is_refused() {
     let mut app = showing(busy());
     update(&mut app, Event::View(View { v: 2, ..View::default() }));
     assert!(shown(&app).contains("version 2"), "{}", shown(&app));
-    assert!(shown(&app).contains("blender"), "and not shown");
+    assert!(shown(&app).contains("blender"), "the refused view must not replace the previous one");
 }
 
 #[test]
@@ -147,22 +147,22 @@ fn results_are_shown_and_expire() {
 fn an_answer_appears_in_its_dialog_and_steals_no_keys() {
     let mut app = showing(busy());
     press(&mut app, "w");
-    assert!(shown(&app).contains("asking the nodes"));
+    assert!(shown(&app).contains("querying the nodes"));
     let why = Request::Why { process: alpha(BLENDER) };
     update(&mut app, Event::RequestDone(why.clone(), Ok("charlie  can: no, too little memory".into())));
     assert!(shown(&app).contains("can: no, too little memory"));
     press(&mut app, "⎋x");
     update(&mut app, Event::RequestDone(why, Ok("late".into())));
-    assert!(shown(&app).contains("Signal for 41207"), "the open dialog stays");
+    assert!(shown(&app).contains("Signal for 41207"), "a late reply must not replace the open dialog");
 }
 
 #[test]
 fn a_wrong_filter_is_explained_and_escape_shows_all() {
     let mut app = showing(busy());
     press(&mut app, "/colour=red⏎");
-    assert!(shown(&app).contains("no field `colour`"));
+    assert!(shown(&app).contains("unknown filter field `colour`"));
     press(&mut app, "/nothing-like-this⏎");
-    assert!(shown(&app).contains("no process meets the filter"));
+    assert!(shown(&app).contains("no process matches the filter"));
     press(&mut app, "⎋");
     assert!(shown(&app).contains("blender"));
 }

@@ -1,4 +1,5 @@
-//! Messages, rights and calls over the ports of homing; `docs/ports.md` has the format.
+//! Client library for homing's ports: messages, descriptor passing and request/reply calls. `docs/ports.md` describes
+//! the format.
 //!
 //! ```no_run
 //! let reply = homing_port::Port::to("alpha/clock")?.call(b"", &[])?;
@@ -23,29 +24,29 @@ use rustix::net::{
     SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType,
 };
 
-/// One end of a connection: a right to send to the other one. All errors are the kernel's, but for those that are named.
+/// One end of a connection. Unless a method documents otherwise, its errors come from the kernel.
 #[derive(Debug)]
 pub struct Port(pub OwnedFd);
 
-/// The right to accept connections.
+/// A listening socket that accepts connections.
 #[derive(Debug)]
 pub struct Listener(pub OwnedFd);
 
-/// What is received.
+/// A received message.
 #[derive(Debug)]
 pub struct Message {
-    /// As it was sent.
+    /// The message payload.
     pub body: Vec<u8>,
-    /// The descriptors that were sent along.
+    /// The descriptors that were passed with the message (`SCM_RIGHTS`).
     pub rights: Vec<OwnedFd>,
 }
 
-/// Listens at `name` in the directory of this user.
+/// Listens at `name` in the current user's ports directory.
 pub fn serve(name: &str) -> io::Result<Listener> {
     Listener::at(&root().join(user_link(rustix::process::geteuid().as_raw())).join(name))
 }
 
-/// Two ends without a name, to be given away.
+/// Creates an unnamed pair of connected ends, which can be passed to other processes.
 pub fn link() -> io::Result<(Port, Port)> {
     let (one, other) =
         net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
@@ -66,14 +67,14 @@ impl Port {
         self.reply()
     }
 
-    /// The second half of [`Port::call`].
+    /// Waits for a reply: the second half of [`Port::call`].
     pub fn reply(&self) -> io::Result<Message> {
         self.recv()?.ok_or_else(|| {
-            io::Error::new(io::ErrorKind::UnexpectedEof, "the server has closed without a reply")
+            io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection without a reply")
         })
     }
 
-    /// Sends one message. Whoever gives a right away closes his own copy.
+    /// Sends one message. To hand a descriptor over completely, close the local copy afterwards.
     pub fn send(&self, body: &[u8], rights: &[BorrowedFd<'_>]) -> io::Result<()> {
         if body.len() < INLINE_BYTES {
             return self.put(INLINE, body, rights);
@@ -87,12 +88,12 @@ impl Port {
         self.put(IN_MEMORY, &[], &[rights, &[memory.as_fd()]].concat())
     }
 
-    /// Answers a request with an error, which the caller gets as one of the kind `Other`.
+    /// Replies to a request with an error, which the caller receives with the kind `Other`.
     pub fn refuse(&self, why: &str) -> io::Result<()> {
         self.put(REFUSAL, &why.as_bytes()[..why.floor_char_boundary(INLINE_BYTES - 1)], &[])
     }
 
-    /// The next message; `None` when the last copy of the other end is closed.
+    /// Receives the next message. Returns `None` when the last copy of the other end is closed.
     pub fn recv(&self) -> io::Result<Option<Message>> {
         let mut buffer = [0; INLINE_BYTES];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(RIGHTS_MAX))];
@@ -115,12 +116,12 @@ impl Port {
             _ => None,
         };
         let body = body.ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidData, "a message is cut, or of another format")
+            io::Error::new(io::ErrorKind::InvalidData, "the message is truncated or has an unknown format")
         })?;
         Ok(Some(Message { body, rights }))
     }
 
-    /// After so long a send or a receive fails with `WouldBlock`.
+    /// Sets the time after which a send or receive fails with `WouldBlock`.
     pub fn set_timeout(&self, limit: Option<Duration>) -> io::Result<()> {
         Ok([Timeout::Send, Timeout::Recv]
             .into_iter()
@@ -152,7 +153,7 @@ impl AsFd for Port {
 }
 
 impl Listener {
-    /// Listens at a path; `AddrInUse` if another server does.
+    /// Listens at a path. Fails with `AddrInUse` if another server is listening there.
     pub fn at(path: &Path) -> io::Result<Listener> {
         clear(path)?;
         let socket = socket()?;
@@ -167,7 +168,7 @@ impl Listener {
     }
 }
 
-/// Removes the file that a dead server has left, and disturbs no living one.
+/// Removes a stale socket file left by a dead server. A live server is not disturbed.
 pub fn clear(path: &Path) -> io::Result<()> {
     let is_dead = UnixDatagram::unbound()?
         .connect(path)
@@ -175,7 +176,7 @@ pub fn clear(path: &Path) -> io::Result<()> {
     if is_dead && path.metadata()?.file_type().is_socket() { fs::remove_file(path) } else { Ok(()) }
 }
 
-/// Beside the directories of the homes, the link to that of a user on this node.
+/// Returns the name of the symlink in the ports root that points to a user's directory on this node.
 #[must_use]
 pub fn user_link(uid: u32) -> String {
     format!(".user-{uid}")
@@ -196,19 +197,19 @@ fn content(memory: &File) -> Option<Vec<u8>> {
     memory.read_exact_at(&mut body, 0).ok().map(|()| body)
 }
 
-/// Of one message; the kernel's limit.
+/// Maximum number of descriptors in one message (the kernel's `SCM_MAX_FD`).
 pub const RIGHTS_MAX: usize = 253;
 
-/// Of one message, and of any memfd that crosses nodes.
+/// Maximum size of a message body, and of any memfd that is passed between nodes.
 pub const BODY_BYTES_MAX: u64 = 1 << 30;
 
-/// With these a memfd is the same for ever, and so can be copied to another node.
+/// The seals that make a memfd immutable, so that it can be copied to another node.
 pub const SEALS: SealFlags = SealFlags::WRITE.union(SealFlags::GROW).union(SealFlags::SHRINK);
 
-/// From this length on a body goes in a memfd.
+/// Bodies of at least this length are sent in a memfd.
 const INLINE_BYTES: usize = 64 << 10;
 
-// The first byte of a message.
+// Format tags, stored in the first byte of a message.
 const INLINE: u8 = b'm';
 const IN_MEMORY: u8 = b'M';
 const REFUSAL: u8 = b'e';

@@ -1,4 +1,4 @@
-//! How fast memory moves, beside the same bytes over TCP and over TCP with TLS on the same wire.
+//! Measures memory transfer throughput, compared with plain TCP and TCP with TLS on the same link.
 
 use cluster_tests::programs::BenchProgram;
 
@@ -7,7 +7,7 @@ use crate::peers::{self, Carrier};
 use crate::sample::Sample;
 use crate::table::{Row, Section, Unit};
 
-/// A large heap from home to a guest and back, and its size between the same nodes by other means, in turn.
+/// Migrates a large heap to a guest and back, alternating with TCP transfers of the same size between the same nodes.
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let mebibytes = bench.pick(256, 1024);
     let bytes = (mebibytes << 20) as u64;

@@ -1,4 +1,4 @@
-//! What a forwarded call costs, beside a round trip between two processes over TCP.
+//! Measures the cost of a forwarded system call, compared with a TCP round trip between two processes.
 
 use cluster_tests::programs::BenchProgram;
 
@@ -7,7 +7,7 @@ use crate::peers;
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
-/// The program's own times, away and at home, in turn with the ping-pong.
+/// Collects the program's own call timings, away and at home, alternating with the TCP ping-pong.
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     bench.lab.node(1).write_file(FILE, &vec![b'x'; FILE_BYTES])?;
     let mut native = bench.start(BenchProgram::Calls, &[FILE])?;
@@ -51,7 +51,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     Ok(Section { name: "Calls of a body at a guest, executed at home", rows })
 }
 
-/// What one run of calls took.
+/// Latency statistics of one batch of calls.
 pub(crate) struct Timed {
     pub(crate) mean_us: f64,
     pub(crate) p50_us: f64,
@@ -75,11 +75,11 @@ impl Times {
 
 pub(crate) fn call(program: &mut Measured, kind: Kind, count: u32) -> Result<Timed> {
     let answer = program.ask(&format!("{} {count}", kind.name))?;
-    let [total, p50, p99] = answer[..] else { return Err("three numbers were expected".into()) };
+    let [total, p50, p99] = answer[..] else { return Err("expected three numbers from the program".into()) };
     Ok(Timed { mean_us: total / f64::from(count) / 1e3, p50_us: p50 / 1e3, p99_us: p99 / 1e3 })
 }
 
-/// A kind of call that the program knows.
+/// A kind of system call that the benchmark program can make.
 #[derive(Clone, Copy)]
 pub(crate) struct Kind {
     name: &'static str,
@@ -95,7 +95,7 @@ pub(crate) const KINDS: [Kind; 4] = [
     Kind { name: "write4", what: "write of 4 KiB to a file", count: 2_000, bytes: 4 << 10 },
 ];
 
-/// At home, where it is a thousand times faster.
+/// The call that is timed at home, with a higher count because it is a thousand times faster there.
 const PLAIN: Kind = Kind { name: "getppid", what: "", count: 200_000, bytes: 0 };
 
 pub(crate) const FILE: &str = "/tmp/data";

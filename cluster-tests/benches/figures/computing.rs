@@ -1,4 +1,4 @@
-//! What a body costs at a guest, and a program before its first move and after its return.
+//! Measures the compute overhead on a guest, and at home before the first migration and after the return.
 
 use cluster_tests::programs::BenchProgram;
 
@@ -6,10 +6,9 @@ use crate::ground::{Bench, Result};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
-/// Native, in homing's care, away, and home again: each in a fresh process per repetition. Within one they take turns
-/// of a hundredth of a second, in another order each time, and of each one's turns the cheapest counts: whatever else
-/// runs on the machine can only make a turn dearer, and nothing makes all of them so but the state of the process
-/// itself.
+/// Compares four processes, started fresh for each repetition: native, managed, away, and back home. They take turns of
+/// about 10 ms in varying order, and only each one's fastest turn counts. Other load on the machine can only slow a
+/// turn down, and only the state of the process itself slows down all of its turns.
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let mut used = [Used::default(), Used::default(), Used::default(), Used::default()];
     for repetition in 0..bench.pick(5, 25) {
@@ -27,11 +26,11 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         let mut least = [[f64::INFINITY; 2]; 4];
         let count = programs.len();
         for turn in 0..bench.pick(TURNS_QUICK, TURNS) * count {
-            // Who comes after whom changes too, so that nobody always finds the same caches.
+            // Vary the order too, so that no process always finds the caches in the same state.
             let round = turn / count;
             let which = (turn * if round.is_multiple_of(2) { 1 } else { 3 } + round + repetition) % count;
             let [_, cpu, wall, _] = programs[which].ask(ROUNDS)?[..] else {
-                return Err("four numbers".into());
+                return Err("expected four numbers from the program".into());
             };
             least[which] = [least[which][0].min(cpu / 1e6), least[which][1].min(wall / 1e6)];
         }
@@ -42,7 +41,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     }
     let [native, before, away, after] = used;
     let share = |name: &str, used: &Used, native: &Used| {
-        // Of the same work: the native time over the other one is the speed that is left.
+        // For equal work, the native time divided by the guest time is the relative speed.
         Row::new(name, Unit::Millis, native.cpu.clone()).against("at the guest", &used.cpu)
     };
     let rows = vec![
@@ -67,12 +66,12 @@ struct Used {
 
 const SAME: Goal = Goal::IntervalWithin(0.97, 1.03);
 
-/// About 20 ms: first touches and the processor's clock.
+/// Rounds of warm-up, about 20 ms, to fault in pages and let the CPU frequency settle.
 const WARM_UP: &str = "600";
-/// About 8 ms, so that some turns fall between what else runs here. The program works in user mode only, and its CPU
-/// time is counted in nanoseconds, which the kernel's division into user and system time is not: that is by sampled
-/// ticks.
+/// Rounds per turn, about 8 ms, so that some turns fit between other activity on this machine. The program runs only in
+/// user mode, so its total CPU time is used: that is counted in nanoseconds, whereas the kernel's split into user and
+/// system time is sampled by ticks.
 const ROUNDS: &str = "300";
-/// Of each program, per repetition.
+/// Turns per program and repetition, in quick mode and in the full run.
 const TURNS_QUICK: usize = 20;
 const TURNS: usize = 48;

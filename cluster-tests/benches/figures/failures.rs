@@ -1,4 +1,4 @@
-//! What moved programs notice when something around them fails, and how soon that is over.
+//! Measures how failures affect migrated programs, and how quickly they recover.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use crate::ground::{Bench, PATIENCE, Result};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
-/// Agents and wardens that are killed, and a link that is cut for a while.
+/// Measures the effects of killed agents, killed wardens and a temporarily cut link.
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let mut rows = agents(bench)?;
     rows.push(roll_back(bench)?);
@@ -19,7 +19,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     Ok(Section { name: "Failures", rows })
 }
 
-/// A program that computes at a guest while agents are killed beside it.
+/// Measures the stalls of a program on a guest while its home's and its guest's agents are killed.
 fn agents(bench: &Bench) -> Result<Vec<Row>> {
     let program = bench.start_in_care(BenchProgram::Ticks, &["16", "0"])?;
     bench.carry(&program, "n2")?;
@@ -41,7 +41,8 @@ fn agents(bench: &Bench) -> Result<Vec<Row>> {
     ])
 }
 
-/// The next guest dies when the family counts there and has not run yet: it goes on where it was.
+/// Measures a rollback: the target's warden dies after the commit but before the start, so the program resumes on the
+/// source.
 fn roll_back(bench: &Bench) -> Result<Row> {
     let program = bench.start_in_care(BenchProgram::Ticks, &["16", "0"])?;
     bench.carry(&program, "n2")?;
@@ -52,7 +53,7 @@ fn roll_back(bench: &Bench) -> Result<Row> {
     let mut gap = Sample::default();
     for _ in 0..bench.pick(3, 15) {
         let hop = || match bench.carry(&program, "n3") {
-            Ok(_) => Err("a warden that was to die has not died".into()),
+            Ok(_) => Err("the move succeeded although the target's warden should have died".into()),
             Err(_) => Ok(()),
         };
         gap.push(program.gaps_while(hop)?.longest_ms);
@@ -63,23 +64,23 @@ fn roll_back(bench: &Bench) -> Result<Row> {
     Ok(Row::new("a move taken back after its commit: gap", Unit::Millis, gap).goal(Goal::AtMost(2000.0)))
 }
 
-/// From the death of the warden that keeps the body to the end of the job.
+/// Measures the time from the death of the body's guest warden until the job exits.
 fn lost_guest(bench: &Bench) -> Result<Row> {
     let mut told = Sample::default();
     for _ in 0..bench.pick(3, 15) {
         let job = start(bench, &Program::new("sleep").args(&["1000"]))?;
-        kill(bench.lab.node(2).guest_wardens().into_iter().min().ok_or("nobody keeps the body")?);
+        kill(bench.lab.node(2).guest_wardens().into_iter().min().ok_or("no guest warden is running on n2")?);
         let killed = Instant::now();
         let ended = job.finish(PATIENCE)?;
         told.push(killed.elapsed().as_secs_f64() * 1e3);
         if ended.code != JOB_LOST {
-            return Err(format!("the job ended with {}", ended.code).into());
+            return Err(format!("the job exited with unexpected code {}", ended.code).into());
         }
     }
     Ok(Row::new("a body that is lost: until its job ends", Unit::Millis, told).goal(Goal::AtMost(5000.0)))
 }
 
-/// From the order that ends a cut of a second to the first call of a program that makes them all the time.
+/// Measures the time from healing a one-second link cut until the next call of a program that makes calls continuously.
 fn healed_link(bench: &Bench) -> Result<Vec<Row>> {
     if std::process::Command::new("nft").arg("--version").output().is_err() {
         return Ok(Vec::new());
@@ -97,7 +98,7 @@ fn healed_link(bench: &Bench) -> Result<Vec<Row>> {
         nft(guest, HEAL)?;
         while written() == before {
             if healed.elapsed() > PATIENCE {
-                return Err("the program does not go on after a cut".into());
+                return Err("the program did not resume after the link was healed".into());
             }
             thread::sleep(LOOK_INTERVAL);
         }
@@ -111,7 +112,7 @@ fn healed_link(bench: &Bench) -> Result<Vec<Row>> {
     ])
 }
 
-/// Starts a program at home and moves it to `n2`.
+/// Starts a program at home and migrates it to `n2`.
 fn start(bench: &Bench, program: &Program) -> Result<Running> {
     let job = bench.lab.node(1).exec(&program.clone().user(User::Worker))?;
     let moved = bench.lab.node(1).homing(&["move", &job.pid().to_string(), "n2"])?;
@@ -122,11 +123,11 @@ fn start(bench: &Bench, program: &Program) -> Result<Running> {
 }
 
 fn end_agent(node: &LabNode) -> Result<()> {
-    kill(node.agent_pid().ok_or("no agent")?);
+    kill(node.agent_pid().ok_or("the node has no running agent")?);
     let killed = Instant::now();
     while node.agent_pid().is_some() {
         if killed.elapsed() > PATIENCE {
-            return Err("an agent does not end".into());
+            return Err("the agent did not exit after SIGKILL".into());
         }
         thread::sleep(LOOK_INTERVAL);
     }
@@ -141,17 +142,17 @@ fn nft(node: &LabNode, rules: &str) -> Result<()> {
     }
 }
 
-/// No datagram comes to the node, or leaves it.
+/// nftables rules that drop all UDP traffic to and from the node.
 const CUT: &str = "table inet cut {
 chain input { type filter hook input priority 0; meta l4proto udp drop; }
 chain output { type filter hook output priority 0; meta l4proto udp drop; }
 }";
 const HEAL: &str = "delete table inet cut";
 
-/// Exit code of a job whose body is gone.
+/// Exit code of a job whose body was lost.
 const JOB_LOST: i32 = 75;
 const CUT_TIME: Duration = Duration::from_secs(1);
 
-/// Between two cuts, for what was lost in the former one.
+/// Pause between two cuts, to let the packets lost in the previous one be retransmitted.
 const LULL: Duration = Duration::from_millis(300);
 const LOOK_INTERVAL: Duration = Duration::from_micros(200);

@@ -1,4 +1,4 @@
-//! How processes move that share memory: what they share is sent once.
+//! Measures the migration of processes that share memory, which should be sent only once.
 
 use cluster_tests::lab::Program;
 
@@ -7,7 +7,7 @@ use crate::programs::TELLS_ITS_GAPS;
 use crate::sample::Sample;
 use crate::table::{Row, Section, Unit};
 
-/// A parent and three children, each with memory of its own beside what they share.
+/// Migrates a parent and three children, each with private memory in addition to the shared memory.
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let mut rows = Vec::new();
     for (shared, own) in bench.pick(&[(96, 8)][..], &[(96, 8), (3072, 256)]) {
@@ -39,7 +39,7 @@ fn family(bench: &Bench, shared: usize, own: usize) -> Result<Vec<Row>> {
     ])
 }
 
-/// The children wait for the end of a pipe that their parent holds, so that none outlives it.
+/// Python script for the family. The children wait for EOF on a pipe that the parent holds, so that none outlives it.
 const FAMILY: &str = "\
 import mmap, os, time
 common = mmap.mmap(-1, shared)

@@ -1,4 +1,4 @@
-//! How long moves stop a program, as it sees it itself.
+//! Measures how long a migration pauses a program, as observed by the program itself.
 
 use cluster_tests::programs::BenchProgram;
 
@@ -6,7 +6,7 @@ use crate::ground::{Bench, Gaps, Measured, Result, warm};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
-/// Heaps that are left alone and heaps that are written all the time, round the three nodes.
+/// Migrates idle heaps and continuously dirtied heaps around the three nodes.
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let mut rows = Vec::new();
     let heaps = bench.pick(&[(16, 0), (256, 0), (256, 80)][..], &HEAPS);
@@ -22,7 +22,7 @@ fn heap(bench: &Bench, mebibytes: usize, dirtied: u32) -> Result<Vec<Row>> {
     let program = bench.start_in_care(BenchProgram::Ticks, &[&args[0], &args[1]])?;
     let (mut undisturbed, mut undisturbed_lost) = (Sample::default(), Sample::default());
     let mut legs = LEGS.map(|_| Leg::default());
-    // A large heap takes seconds each way, of which its freeze is a small part.
+    // Repeat large heaps less often: each migration takes seconds, of which the freeze is a small part.
     let repetitions = if mebibytes > 256 { 2 } else { 3 };
     for _ in 0..bench.pick(1, repetitions) {
         let gaps = program.undisturbed();
@@ -72,6 +72,6 @@ impl Leg {
 
 pub(crate) const LEGS: [(&str, &str); 3] = [("home -> B", "n2"), ("B -> C", "n3"), ("C -> home", "home")];
 
-/// Mebibytes, and megabytes per second that are written to them.
+/// The heaps to test: size in MiB, and dirtying rate in MB/s.
 const HEAPS: [(usize, u32); 7] =
     [(16, 0), (16, 100), (256, 0), (256, 80), (256, 100), (1024, 0), (1024, 100)];

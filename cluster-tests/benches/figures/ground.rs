@@ -1,4 +1,4 @@
-//! Three nodes with agents, programs that are measured there, and their moves.
+//! The benchmark fixture: a three-node cluster, the programs that are measured on it, and their migrations.
 
 use std::cell::Cell;
 use std::error::Error;
@@ -16,10 +16,10 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use wardens::control::MoveReport;
 
-/// What fails ends the run.
+/// Result type of the benchmarks; any error aborts the run.
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// The nodes, and how much is measured.
+/// The benchmark cluster, and whether to run in quick mode.
 pub(crate) struct Bench {
     pub(crate) lab: Lab,
     pub(crate) is_quick: bool,
@@ -27,12 +27,12 @@ pub(crate) struct Bench {
 }
 
 impl Bench {
-    /// Makes a cluster of three nodes and puts the programs to its first one.
+    /// Starts a three-node cluster and installs the benchmark programs on its first node.
     pub(crate) fn new(is_quick: bool) -> Result<Bench> {
         Bench::of(&cluster_tests::lab::homing()?, is_quick)
     }
 
-    /// The same with any version of `homing`.
+    /// Like [`Bench::new`], but with the given `homing` binary.
     pub(crate) fn of(homing: &Path, is_quick: bool) -> Result<Bench> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let lab = Lab::new(Ground::Namespaces, 3)?;
@@ -45,38 +45,38 @@ impl Bench {
         Ok(Bench { lab, is_quick, runtime })
     }
 
-    /// One number in the quick form, another one in the whole.
+    /// Returns `quick` in quick mode, otherwise `full`.
     pub(crate) fn pick<T>(&self, quick: T, whole: T) -> T {
         if self.is_quick { quick } else { whole }
     }
 
-    /// Starts one of the bench programs natively at its home, and waits until it is ready.
+    /// Starts a benchmark program natively on the home node and waits until it is ready.
     pub(crate) fn start(&self, program: BenchProgram, args: &[&str]) -> Result<Measured> {
         self.run(&Program::new(path(program)).args(args))
     }
 
-    /// The same with `homing run`.
+    /// Like [`Bench::start`], but under `homing run`.
     pub(crate) fn start_in_care(&self, program: BenchProgram, args: &[&str]) -> Result<Measured> {
         let homing = cluster_tests::lab::homing()?;
         self.run(&Program::new(homing).args(&["run", "--", &path(program)]).args(args))
     }
 
-    /// Starts any program at its home that says when it is ready, and waits for that.
+    /// Starts any program on the home node and waits until it prints `ready`.
     pub(crate) fn run(&self, program: &Program) -> Result<Measured> {
         let mut running = self.lab.node(1).exec(&program.clone().user(User::Root))?;
         let mut measured = Measured { stdin: running.stdin(), running, lines: 0 };
         match measured.next_line()?.as_str() {
             "ready" => Ok(measured),
-            other => Err(format!("it said {other}").into()),
+            other => Err(format!("expected `ready` from the program, got: {other}").into()),
         }
     }
 
-    /// Moves a program by the command line, which every version understands.
+    /// Migrates a program through the command line, which works with every version of homing.
     pub(crate) fn order(&self, measured: &Measured, to: &str) -> Result<()> {
         Ok(try_to_migrate(&self.lab, measured.running.pid(), to)?)
     }
 
-    /// Moves a program: to `n2`, `n3` or home.
+    /// Migrates a program to `n2`, `n3` or home through the agent's API, and returns the report.
     pub(crate) fn carry(&self, measured: &Measured, to: &str) -> Result<MoveReport> {
         let socket = PathBuf::from(format!("/proc/{}/root{AGENT_SOCKET}", self.lab.node(1).init_pid()));
         let request =
@@ -85,13 +85,13 @@ impl Bench {
             let mut client = Client::connect(&socket).await?;
             match client.ask(&Request::Move(request), |_, _| {}).await? {
                 Response::Moved { report, .. } => Ok(report),
-                other => Err(format!("the agent answered {other:?}").into()),
+                other => Err(format!("unexpected response from the agent: {other:?}").into()),
             }
         })
     }
 }
 
-/// A program that says a line for each thing that it measures.
+/// A running program that prints one line per measurement.
 pub(crate) struct Measured {
     running: Running,
     stdin: Option<ChildStdin>,
@@ -99,9 +99,9 @@ pub(crate) struct Measured {
 }
 
 impl Measured {
-    /// Gives it a line of input and returns its answer.
+    /// Sends the program a line of input and parses its reply as numbers.
     pub(crate) fn ask(&mut self, line: &str) -> Result<Vec<f64>> {
-        let stdin = self.stdin.as_mut().ok_or("its input is closed")?;
+        let stdin = self.stdin.as_mut().ok_or("the program's stdin is closed")?;
         writeln!(stdin, "{line}")?;
         let answer = self.next_line()?;
         let number =
@@ -109,30 +109,31 @@ impl Measured {
         Ok(answer.split_whitespace().map(number).collect::<std::result::Result<_, _>>()?)
     }
 
-    /// Its next line of output, as soon as it is there.
+    /// Waits for the program's next line of output.
     fn next_line(&mut self) -> Result<String> {
         let wanted = self.lines;
         self.running.wait_for_output(PATIENCE, |output| line(output, wanted).is_some())?;
         self.lines += 1;
         let output = self.output();
-        Ok(line(output.as_bytes(), wanted).ok_or("the line is gone")?)
+        Ok(line(output.as_bytes(), wanted).ok_or("the awaited line is missing from the program's output")?)
     }
 
-    /// Moves it, and tells how long it did not run meanwhile and in the moment afterwards, as it says itself.
+    /// Migrates the program and returns the report, with the gaps that it observed during and shortly after the
+    /// migration.
     pub(crate) fn carried(&self, bench: &Bench, to: &str) -> Result<(MoveReport, Gaps)> {
         let before = self.output().len();
         let report = bench.carry(self, to)?;
-        // It tells the gap when it comes to that, which may be a while after its first instruction.
+        // The program may print the gap some time after it has resumed.
         let expected_ms = report.pause_us as f64 / 2e3;
         let told = |output: &[u8]| Gaps::of(&output[before..]).longest_ms >= expected_ms;
-        // The pause as homing tells it begins when the stop is asked for, so the program's own may be much shorter: then
-        // what it has told by the end of this counts.
+        // The pause that homing reports starts at the stop request, so the program's own gap may be much shorter. In
+        // that case this wait times out, and the gaps printed so far are used.
         let _ = self.running.wait_for_output(SHORT_GAP, |output| expected_ms < GAP_MIN_MS || told(output));
         std::thread::sleep(AFTERMATH);
         Ok((report, Gaps::of(&self.output().as_bytes()[before..])))
     }
 
-    /// How long it does not run while this is done, and in the moment afterwards.
+    /// Returns the gaps that the program observes during `work` and shortly afterwards.
     pub(crate) fn gaps_while(&self, work: impl FnOnce() -> Result<()>) -> Result<Gaps> {
         let before = self.output().len();
         work()?;
@@ -140,7 +141,7 @@ impl Measured {
         Ok(Gaps::of(&self.output().as_bytes()[before..]))
     }
 
-    /// How long it does not run while nothing is done to it.
+    /// Returns the gaps that the program observes without any interference, as a baseline.
     pub(crate) fn undisturbed(&self) -> Gaps {
         let before = self.output().len();
         std::thread::sleep(AFTERMATH);
@@ -149,7 +150,7 @@ impl Measured {
 
     fn output(&self) -> String {
         let copy = Cell::new(String::new());
-        // The condition is looked at once; whether it holds does not matter.
+        // The condition is evaluated immediately and only copies the output; the result is irrelevant.
         let _ = self.running.wait_for_output(Duration::ZERO, |output| {
             copy.set(String::from_utf8_lossy(output).into_owned());
             true
@@ -158,7 +159,7 @@ impl Measured {
     }
 }
 
-/// Times in which a program did not run.
+/// Summary of the intervals in which a program did not run.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Gaps {
     pub(crate) longest_ms: f64,
@@ -166,7 +167,8 @@ pub(crate) struct Gaps {
 }
 
 impl Gaps {
-    /// The longest one, and the sum of all, in the lines of a program that tells those of at least a millisecond.
+    /// Parses the `gap` lines that a program prints for gaps of at least a millisecond, and returns their maximum and
+    /// sum.
     fn of(output: &[u8]) -> Gaps {
         let output = String::from_utf8_lossy(output);
         let gaps = output.lines().filter_map(|line| line.strip_prefix("gap ")?.parse::<f64>().ok());
@@ -177,7 +179,8 @@ impl Gaps {
     }
 }
 
-/// Touches and frees memory: what the host has taken back costs seven times as much to touch.
+/// Touches and frees memory in advance, because pages that the hypervisor has reclaimed are seven times as slow to
+/// touch.
 pub(crate) fn warm(mebibytes: usize) -> Duration {
     let began = Instant::now();
     let mut memory = vec![0u8; mebibytes << 20];
@@ -187,7 +190,7 @@ pub(crate) fn warm(mebibytes: usize) -> Duration {
 }
 
 fn line(output: &[u8], number: usize) -> Option<String> {
-    // The last piece is not a whole line yet.
+    // Ignore a trailing incomplete line.
     let whole = output.iter().rposition(|byte| *byte == b'\n')?;
     output[..whole]
         .split(|byte| *byte == b'\n')
@@ -202,11 +205,11 @@ fn path(program: BenchProgram) -> String {
 pub(crate) const AGENT_SOCKET: &str = "/run/homing/agent.sock";
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Java tells only gaps of three times the others' millisecond.
+/// Shortest gap that all programs report: Java reports from 3 ms, the others from 1 ms.
 const GAP_MIN_MS: f64 = 3.0;
 
-/// How long to wait for a gap as long as half of the pause.
+/// How long to wait for the program to report a gap of at least half the pause.
 const SHORT_GAP: Duration = Duration::from_secs(2);
 
-/// After a move some pages may still be missing, and the wardens tidy up: that time counts too.
+/// Time after a migration that is still measured, because pages may be missing and the wardens are cleaning up.
 const AFTERMATH: Duration = Duration::from_millis(300);

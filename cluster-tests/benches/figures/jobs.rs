@@ -1,4 +1,4 @@
-//! What submitted jobs cost the agent of their home: those that wait, and those that run.
+//! Measures what queued and running jobs cost the agent of their home.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,19 +15,19 @@ use crate::ground::{AGENT_SOCKET, Bench, PATIENCE, Result};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
-/// Jobs that run and jobs that wait at once.
+/// Measures the agent with many jobs running and many more queued.
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let (running, waiting) = (bench.pick(40, 200), bench.pick(200, 1000));
     let mut user = User::new(bench)?;
     let cores = thread::available_parallelism()?.get() * bench.lab.nodes().len();
-    // Some keep all cores busy, as far as the queue knows, and the others none: so all of them run, and no more start.
+    // The first jobs reserve all cores and the others none, so all of these run and no later job can start.
     for number in 0..running {
         user.submit(u32::from(number < cores))?;
     }
     let began = Instant::now();
     while user.running()? < running {
         if began.elapsed() > PATIENCE {
-            return Err("the jobs do not start".into());
+            return Err("the jobs did not start in time".into());
         }
         thread::sleep(LOOK_INTERVAL);
     }
@@ -46,7 +46,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
         user.ask(JobRequest::List { job: None, all: false })?;
         lists.push(millis(began));
     }
-    let pid = bench.lab.node(1).agent_pid().ok_or("no agent")?;
+    let pid = bench.lab.node(1).agent_pid().ok_or("n1 has no running agent")?;
     let mut percents = Sample::default();
     for _ in 0..bench.pick(3, 10) {
         let used = || processor_time(pid).unwrap_or_default();
@@ -84,12 +84,12 @@ impl User {
     fn ask(&mut self, request: JobRequest) -> Result<JobResponse> {
         match self.runtime.block_on(self.client.ask(&Request::Job(request), |_, _| {}))? {
             Response::Job(response) => Ok(response),
-            other => Err(format!("the agent answered {other:?}").into()),
+            other => Err(format!("unexpected response from the agent: {other:?}").into()),
         }
     }
 
     fn submit(&mut self, cpus: u32) -> Result<u64> {
-        let JobResponse::Once(once) = self.ask(JobRequest::Once)? else { return Err("no name".into()) };
+        let JobResponse::Once(once) = self.ask(JobRequest::Once)? else { return Err("the agent returned no request ID".into()) };
         let command = vec![b"/bin/sleep".to_vec(), b"100000".to_vec()];
         let spec = Spec { cpus, ..Spec::new(command, b"/".to_vec(), Home::Any) };
         let owner = Owner { uid: 0, gid: 0, groups: vec![] };
@@ -103,14 +103,14 @@ impl User {
         });
         match self.ask(JobRequest::Submit { once, job })? {
             JobResponse::Submitted { job } => Ok(job),
-            other => Err(format!("the agent answered {other:?}").into()),
+            other => Err(format!("unexpected response from the agent: {other:?}").into()),
         }
     }
 
     fn running(&mut self) -> Result<usize> {
         match self.ask(JobRequest::List { job: None, all: false })? {
             JobResponse::Rows { rows, .. } => Ok(rows.iter().filter(|row| row.pid.is_some()).count()),
-            other => Err(format!("the agent answered {other:?}").into()),
+            other => Err(format!("unexpected response from the agent: {other:?}").into()),
         }
     }
 }

@@ -1,12 +1,12 @@
-//! What homing costs: all figures of one run on this machine, beside what else could be had.
+//! Benchmarks of homing's overhead on this machine, compared with alternatives measured in the same run.
 //!
-//! `cargo bench -p cluster-tests` as root measures everything in less than a quarter of an hour, `-- --quick` a part of it in
-//! about a minute. `-- --json` prints the same as one JSON object. Other words name the sections to run:
-//! `computing`, `calls`, `freezes`, `families`, `bulk`, `programs`, `failures`, `jobs`, `ports`, `ways`, `versions`.
+//! As root, `cargo bench -p cluster-tests` measures everything in under 15 minutes, and `-- --quick` a subset in about
+//! a minute. `-- --json` prints the results as one JSON object. Other arguments select sections: `computing`, `calls`,
+//! `freezes`, `families`, `bulk`, `programs`, `failures`, `jobs`, `ports`, `ways` (direct channels), `versions`.
 //!
 //! The group `workers` needs Docker and a quarter of an hour, so it runs only when it is named. Its sections can be named
 //! alone: `workers-xargs`, `workers-spread`, `workers-make`, `workers-forks`.
-#![allow(clippy::cast_precision_loss, reason = "nothing here comes near 2^52")]
+#![allow(clippy::cast_precision_loss, reason = "all values are far below 2^52")]
 
 mod bulk;
 mod calls;
@@ -55,7 +55,7 @@ fn measure(args: &[String]) -> Result<()> {
     let (is_quick, is_json) = (has("--quick"), has("--json"));
     let named: Vec<&String> = args.iter().filter(|arg| !arg.starts_with("--")).collect();
     if let Some(unknown) = named.iter().find(|word| !SECTIONS.iter().any(|(name, _)| selects(word, name))) {
-        return Err(format!("no section is called {unknown}").into());
+        return Err(format!("unknown benchmark section {unknown}").into());
     }
     let began = Instant::now();
     let bench = Bench::new(is_quick)?;
@@ -82,12 +82,12 @@ fn measure(args: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Whether a word on the command line names a section, or its group: the part of its name before the hyphen.
+/// Returns whether a command-line argument names a section or its group, which is the part before the hyphen.
 fn selects(word: &str, section: &str) -> bool {
     word == section || section.split_once('-').is_some_and(|(group, _)| group == word)
 }
 
-/// The machine, and how busy it is with other things.
+/// Describes the machine and its current load.
 fn about() -> Vec<String> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let processor = read("/proc/cpuinfo");
@@ -99,7 +99,7 @@ fn about() -> Vec<String> {
     ]
 }
 
-/// Processes that ran or wanted to, over one, five and fifteen minutes.
+/// Returns the load averages over 1, 5 and 15 minutes.
 fn load() -> String {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split_whitespace().take(3).collect::<Vec<_>>().join(" ")

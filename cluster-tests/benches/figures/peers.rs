@@ -1,6 +1,6 @@
-//! What others do with the same machine: processes that pass messages or bytes over TCP.
+//! Baselines for comparison: processes that exchange messages or bytes over TCP on the same machine.
 //!
-//! They are this very program, started again with [`PEER`] as its first argument.
+//! Each is this same executable, started again with [`PEER`] as its first argument.
 
 mod bulk;
 mod ping;
@@ -15,10 +15,10 @@ pub(crate) use ports::CERTIFICATE;
 
 use crate::ground::Result;
 
-/// First argument of a process that plays a peer.
+/// First argument that makes this executable act as a baseline peer.
 pub(crate) const PEER: &str = "peer";
 
-/// Plays the peer that the arguments name.
+/// Runs the baseline peer that the arguments select.
 pub(crate) fn play(args: &[String]) -> Result<()> {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     match args[..] {
@@ -32,7 +32,7 @@ pub(crate) fn play(args: &[String]) -> Result<()> {
     }
 }
 
-/// A peer on this machine, ended when dropped.
+/// A peer process on the host, killed when dropped.
 struct Local {
     child: Child,
     lines: BufReader<std::process::ChildStdout>,
@@ -42,7 +42,7 @@ impl Local {
     fn start(args: &[&str]) -> Result<Local> {
         let mut command = Command::new(std::env::current_exe()?);
         let mut child = command.arg(PEER).args(args).stdout(Stdio::piped()).spawn()?;
-        let lines = BufReader::new(child.stdout.take().ok_or("its output is not a pipe")?);
+        let lines = BufReader::new(child.stdout.take().ok_or("the peer's stdout is not a pipe")?);
         Ok(Local { child, lines })
     }
 
@@ -55,7 +55,7 @@ impl Local {
 
 impl Drop for Local {
     fn drop(&mut self) {
-        // One that has ended needs no signal.
+        // The peer may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

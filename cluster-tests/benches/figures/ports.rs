@@ -1,4 +1,4 @@
-//! Ports, beside a plain socket on one node, and beside NATS with TLS, Erlang without it and `ssh -L` between two.
+//! Compares ports with a plain socket on one node, and with NATS (TLS), Erlang (no TLS) and `ssh -L` between two nodes.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use crate::peers::{CERTIFICATE, NAME, PEER};
 use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
-/// All servers are at n1.
+/// Runs the port benchmarks, with all servers on n1.
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     if ["/usr/sbin/nats-server", "/usr/sbin/sshd", "/usr/bin/erl"]
         .iter()
@@ -70,7 +70,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
     Ok(Section { name: "Ports", rows })
 }
 
-/// One key serves ssh as that of the host and of the user.
+/// Installs the TLS certificate and the ssh key. The same ssh key serves as host key and user key.
 fn hand_out_keys(bench: &Bench) -> Result<()> {
     let (home, other, tls) =
         (bench.lab.node(1), bench.lab.node(2), rcgen::generate_simple_self_signed([NAME.to_owned()])?);
@@ -80,7 +80,7 @@ fn hand_out_keys(bench: &Bench) -> Result<()> {
     Ok(other.write_file("/tmp/key", &home.read_file("/tmp/key")?)?)
 }
 
-/// Each with what succeeds at n2 once it serves.
+/// The servers to start: node, user, command, and a readiness check that is run on n2.
 const SERVERS: [(usize, User, &str, &str); 8] = [
     (
         1,

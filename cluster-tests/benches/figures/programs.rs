@@ -1,4 +1,4 @@
-//! How long moves stop programs of the distribution, as they see it themselves.
+//! Measures how long migrations pause stock interpreters and runtimes, as observed by the programs themselves.
 
 use std::process::{Command, Stdio};
 
@@ -8,7 +8,7 @@ use crate::ground::{Bench, Result};
 use crate::sample::Sample;
 use crate::table::{Row, Section, Unit};
 
-/// Each looks at its clock all the time and tells its gaps; those that are not installed are left out.
+/// Migrates programs that poll their clock and print their gaps. Programs that are not installed are skipped.
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
     let mut rows = Vec::new();
     for (name, program) in programs(bench)? {
@@ -52,7 +52,7 @@ import time
 kept = {str(number): [number] for number in range(100000)}
 ";
 
-/// The end of a Python program that has imported `time`.
+/// Python loop that prints its gaps, to be appended to a script that has imported `time`.
 pub(crate) const TELLS_ITS_GAPS: &str = "\
 print('ready', flush=True)
 before = time.monotonic()

@@ -1,24 +1,24 @@
-//! Repeated measurements: their median, and how far they are apart.
+//! Statistics of repeated measurements: median and spread.
 
 use serde::Serialize;
 
-/// What one thing was measured to be, again and again, in the order of the repetitions.
+/// Repeated measurements of one quantity, in the order in which they were taken.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(transparent)]
 pub(crate) struct Sample(Vec<f64>);
 
 impl Sample {
-    /// The measurement of repetition `i` of both, as a ratio.
+    /// Divides each value by the value of the same repetition in `other`.
     pub(crate) fn ratio(&self, other: &Sample) -> Sample {
         self.0.iter().zip(&other.0).map(|(value, other)| value / other).collect()
     }
 
-    /// Every value times `factor`.
+    /// Multiplies every value by `factor`.
     pub(crate) fn scaled(&self, factor: f64) -> Sample {
         self.0.iter().map(|value| value * factor).collect()
     }
 
-    /// One over every value.
+    /// Returns the reciprocal of every value.
     pub(crate) fn inverse(&self) -> Sample {
         self.0.iter().map(|value| 1.0 / value).collect()
     }
@@ -27,7 +27,7 @@ impl Sample {
         self.0.push(value);
     }
 
-    /// The middle value; NaN of none.
+    /// Returns the median, or NaN for an empty sample.
     pub(crate) fn median(&self) -> f64 {
         let sorted = self.sorted();
         let middle = sorted.len() / 2;
@@ -38,23 +38,23 @@ impl Sample {
         }
     }
 
-    /// The value that this part of all do not exceed; NaN of none.
-    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a part of their number")]
+    /// Returns the value that the given fraction of the sample does not exceed, or NaN for an empty sample.
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the rank is a fraction of the sample size")]
     pub(crate) fn upper(&self, part: f64) -> f64 {
         let sorted = self.sorted();
         let rank = (sorted.len() as f64 * part).ceil() as usize;
         sorted.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)
     }
 
-    /// Smallest and largest value.
+    /// Returns the smallest and the largest value.
     pub(crate) fn range(&self) -> (f64, f64) {
         let sorted = self.sorted();
         (sorted.first().copied().unwrap_or(f64::NAN), sorted.last().copied().unwrap_or(f64::NAN))
     }
 
-    /// The interval that holds the true median with a probability of at least 95 %, whatever the distribution: both
-    /// ends are measured values, chosen by the binomial distribution of how many values lie below the median. The
-    /// whole range if there are too few values for one.
+    /// Returns a distribution-free 95 % confidence interval for the median. Both ends are measured values, chosen by
+    /// the binomial distribution of the number of values below the median. With too few values, returns the whole
+    /// range.
     pub(crate) fn median_interval(&self) -> (f64, f64) {
         let sorted = self.sorted();
         let mut rank = 0;
@@ -83,7 +83,7 @@ impl FromIterator<f64> for Sample {
     }
 }
 
-/// The probability of exactly `hits` of `count` tosses of a coin.
+/// Returns the probability of exactly `hits` heads in `count` coin tosses.
 fn binomial(count: usize, hits: usize) -> f64 {
     let ways = (0..hits).fold(1.0, |ways, hit| ways * (count - hit) as f64 / (hit + 1) as f64);
     ways * 0.5f64.powi(i32::try_from(count).unwrap_or(i32::MAX))

@@ -1,4 +1,4 @@
-//! What was measured, as one table for people or one object for programs.
+//! Benchmark results, printed as a text table or as one JSON object.
 
 use std::fmt::Write;
 
@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::sample::Sample;
 
-/// One thing that was measured.
+/// One measured quantity.
 #[derive(Debug, Serialize)]
 pub(crate) struct Row {
     pub(crate) what: String,
@@ -18,22 +18,22 @@ pub(crate) struct Row {
     pub(crate) goal: Option<Goal>,
 }
 
-/// What it is compared with, measured in the same run, in turn with it.
+/// The baseline that a row is compared with, measured alternately in the same run.
 #[derive(Debug, Serialize)]
 pub(crate) struct Peer {
     pub(crate) name: &'static str,
     pub(crate) values: Sample,
-    /// Of the values to the peer's, repetition by repetition.
+    /// The row's values divided by the baseline's, repetition by repetition.
     pub(crate) ratios: Sample,
 }
 
-/// Of the ratio if there is a peer, else of the value.
+/// A target for the ratio if the row has a baseline, otherwise for the value itself.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Goal {
     AtMost(f64),
     AtLeast(f64),
-    /// The 95 % interval of the median.
+    /// The 95 % confidence interval of the median must lie within these bounds.
     IntervalWithin(f64, f64),
 }
 
@@ -102,7 +102,7 @@ impl Row {
     }
 }
 
-/// All that a run has measured.
+/// All results of a benchmark run.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Report {
     pub(crate) about: Vec<String>,
@@ -116,7 +116,7 @@ pub(crate) struct Section {
 }
 
 impl Section {
-    /// As lines for people.
+    /// Formats the section as table rows.
     pub(crate) fn text(&self) -> String {
         let mut text = format!("\n{}\n", self.name);
         for row in &self.rows {
@@ -127,7 +127,7 @@ impl Section {
     }
 }
 
-/// The head of the columns of [`Section::text`].
+/// Returns the column headers for [`Section::text`].
 pub(crate) fn head() -> String {
     format!(
         "  {:<WHAT$} {:<14} {:<19} {:<PEER$} {:<25} goal",
@@ -157,7 +157,7 @@ impl Goal {
     }
 }
 
-/// Three significant digits.
+/// Formats a number with about three significant digits.
 fn number(value: f64) -> String {
     match value.abs() {
         size if size >= 100.0 => format!("{value:.0}"),

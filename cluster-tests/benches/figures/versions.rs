@@ -1,4 +1,5 @@
-//! This build beside the `homing` that `HOMING_ANOTHER_VERSION` names: two clusters that do the same in turn.
+//! Compares this build with the `homing` binary in `HOMING_ANOTHER_VERSION`, on two clusters that run the same steps
+//! alternately.
 
 use std::path::Path;
 use std::time::Instant;
@@ -21,7 +22,7 @@ pub(crate) fn section(bench: &Bench) -> Result<Section> {
             rows: Vec::new(),
         });
     };
-    // Nodes see this directory.
+    // Copy the binary into the programs directory, which the nodes can see.
     let shared = TempPath::try_from_path(lab::programs()?.join("bench-another-homing"))?;
     fs::copy(Path::new(&program), &shared)?;
     let other = Bench::of(&shared, bench.is_quick)?;
@@ -64,7 +65,7 @@ fn statements(bench: &Bench, figures: &mut Figures) -> Result<()> {
     let mut python = bench.run(&Program::new("python3").args(&["-uc", TIMER]))?;
     bench.order(&python, "n2")?;
     for (what, statement) in STATEMENTS {
-        figures.add(what, Unit::Micros, *python.ask(statement)?.first().ok_or("a time was expected")?);
+        figures.add(what, Unit::Micros, *python.ask(statement)?.first().ok_or("expected a time from the Python timer")?);
     }
     Ok(())
 }
@@ -86,7 +87,7 @@ fn moves(bench: &Bench, figures: &mut Figures) -> Result<()> {
     Ok(())
 }
 
-/// Prints the median time of each line that it reads, in microseconds.
+/// Python script that runs each input line as a statement and prints its median time in microseconds.
 const TIMER: &str = "import os, sys, threading, time, timeit
 file, data = os.open('/tmp', os.O_TMPFILE | os.O_RDWR), bytes(1 << 20)
 print('ready')

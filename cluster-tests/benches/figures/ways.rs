@@ -1,4 +1,5 @@
-//! Direct ways, beside the same programs with their calls forwarded, at home, and there with nothing but the traps.
+//! Compares direct channels with the same programs using forwarded calls, running natively, and running at home with
+//! only the seccomp traps.
 
 use cluster_tests::lab::{Ground, Program, User, homing};
 use cluster_tests::programs::BenchProgram;
@@ -10,7 +11,7 @@ use crate::sample::Sample;
 use crate::table::{Goal, Row, Section, Unit};
 
 pub(crate) fn section(bench: &Bench) -> Result<Section> {
-    // A home and three guests.
+    // One home and three guests.
     let lab = cluster(Ground::Namespaces, 4);
     lab.node(1).install(&BenchProgram::Traps.build(TempDir::new()?.path())?, "/tmp/traps")?;
     let (homing, size) = (homing()?, bench.pick("128", "1024"));

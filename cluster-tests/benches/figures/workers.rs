@@ -1,4 +1,4 @@
-//! How well the workers of one `homing run` use a cluster, and what managing all descendants costs.
+//! Measures how well the workers of one `homing run` use a cluster, and what managing all descendants costs.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -14,7 +14,7 @@ use containers::{Containers, NODES, Start};
 
 mod containers;
 
-/// The time that one `xargs` takes, against that of all cores being busy with its workers from start to end.
+/// Measures the run time of one `xargs`, compared with the ideal of all cores being busy from start to end.
 pub(crate) fn xargs(bench: &Bench) -> Result<Section> {
     let (workers, seconds) = (16_u32, bench.pick(4_u32, 20));
     let cores = f64::from(NODES) * f64::from(QUOTA_THOUSANDTHS) / 1000.0;
@@ -30,7 +30,7 @@ pub(crate) fn xargs(bench: &Bench) -> Result<Section> {
     Ok(Section { name: "Workers: throughput", rows })
 }
 
-/// The time from the start of a run until every node has its share of the workers, give or take one.
+/// Measures the time from the start of a run until every node has its share of the workers, give or take one.
 pub(crate) fn spread(bench: &Bench) -> Result<Section> {
     // The CPU time that home spends on each migration is the limit, so the result depends on its quota.
     let rows = [spread_with(bench, 1000)?, spread_with(bench, QUOTA_THOUSANDTHS)?];
@@ -53,7 +53,7 @@ fn spread_with(bench: &Bench, quota_thousandths: u32) -> Result<Row> {
             match spread_unix_ms {
                 Some(time) => break time,
                 None if Instant::now() > deadline => {
-                    return Err(format!("the workers stay at {placement:?}").into());
+                    return Err(format!("the workers did not spread in time; placement: {placement:?}").into());
                 }
                 None => {}
             }
@@ -65,7 +65,7 @@ fn spread_with(bench: &Bench, quota_thousandths: u32) -> Result<Row> {
     Ok(Row::new(name, Unit::Millis, times).goal(Goal::AtMost(3000.0)))
 }
 
-/// A build whose compilations are too short to repay a migration.
+/// Measures a build whose compilations are too short to be worth migrating.
 pub(crate) fn make(bench: &Bench) -> Result<Section> {
     let cluster = Containers::new(Some(QUOTA_THOUSANDTHS))?;
     cluster.write("Makefile", MAKEFILE)?;
@@ -78,7 +78,7 @@ pub(crate) fn make(bench: &Bench) -> Result<Section> {
     Ok(Section { name: "Workers: a build that stays at home", rows: vec![row.goal(Goal::AtMost(1.03))] })
 }
 
-/// A run that starts short processes all the time. Computation sets its pace, since sleeps would hide a slowdown.
+/// Measures a run that keeps starting short processes. It is paced by computation, since sleeps would hide a slowdown.
 pub(crate) fn forks(bench: &Bench) -> Result<Section> {
     let cluster = Containers::new(None)?;
     cluster.write("forks.c", FORKS)?;
@@ -89,9 +89,9 @@ pub(crate) fn forks(bench: &Bench) -> Result<Section> {
     let agent = cluster.agent_pid()?;
     let mut agent_percent = Sample::default();
     let (managed, native) = in_pairs(bench.pick(3, 15), |start| {
-        let before = processor_time(agent).ok_or("the agent has ended")?;
+        let before = processor_time(agent).ok_or("the agent has exited")?;
         let time_ms = cluster.time_ms(start, &command)?;
-        let used = processor_time(agent).ok_or("the agent has ended")?.saturating_sub(before);
+        let used = processor_time(agent).ok_or("the agent has exited")?.saturating_sub(before);
         if start == Start::Managed {
             agent_percent.push(used.as_secs_f64() * 1000.0 / time_ms * 100.0);
         }
@@ -120,7 +120,8 @@ fn in_pairs(pairs: usize, mut measure: impl FnMut(Start) -> Result<f64>) -> Resu
     Ok((managed, native))
 }
 
-/// The computation that slows the loop down to [`FORKS_PER_S`]; none on a machine that does not reach that rate.
+/// Returns the computation steps that slow the fork loop to [`FORKS_PER_S`]; 0 on a machine that cannot reach that
+/// rate.
 fn steps_between_forks(cluster: &Containers) -> Result<f64> {
     let trial_steps = 200_000_u32;
     let bare_ms = cluster.time_ms(Start::Native, &format!("./forks {FORKS_PER_S} 0"))?;
@@ -128,7 +129,7 @@ fn steps_between_forks(cluster: &Containers) -> Result<f64> {
     Ok(f64::from(trial_steps) * (1000.0 - bare_ms).max(0.0) / (slowed_ms - bare_ms).max(1.0))
 }
 
-/// Applies the logged migrations in order. Returns the workers at each node, and the time at which they were first spread.
+/// Applies the logged migrations in order. Returns the workers per node, and the time at which they were first spread.
 fn replay(events: &[Value]) -> (BTreeMap<String, i64>, Option<u64>) {
     let mut moves: Vec<(u64, &str, &str)> = events.iter().filter_map(migration_of_worker).collect();
     moves.sort_by_key(|(time, ..)| *time);
@@ -143,7 +144,7 @@ fn replay(events: &[Value]) -> (BTreeMap<String, i64>, Option<u64>) {
     (placement, None)
 }
 
-/// The time, source and target of an event such as `71 perl: moved n1 -> n2, ...`.
+/// Parses the time, source and target from an event such as `71 perl: moved n1 -> n2, ...`.
 fn migration_of_worker(event: &Value) -> Option<(u64, &str, &str)> {
     let route = event["text"].as_str()?.split_once(" perl: moved ")?.1.split_once(',')?.0;
     let (from, to) = route.split_once(" -> ")?;
@@ -154,7 +155,7 @@ fn xargs_command(workers: u32, seconds: u32) -> String {
     format!("sh -c 'seq {workers} | xargs -P {workers} -n 1 perl worker {seconds}'")
 }
 
-/// Four such nodes leave a part of a two-core machine to everything else.
+/// CPU quota per node, in thousandths of a core. Four such nodes leave some of a two-core machine for everything else.
 const QUOTA_THOUSANDTHS: u32 = 450;
 
 const SPREAD_WORKERS: u32 = 32;
@@ -163,7 +164,8 @@ const FORKS_PER_S: u32 = 5000;
 /// Events carry their own times, so rare polls lose no precision and leave the quota to the agent and the workers.
 const EVENTS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Uses so many seconds of CPU time. It adds up differences, because the count steps back when a process returns home.
+/// Perl script that uses the given CPU seconds. It sums differences, because the counter drops when a process returns
+/// home.
 const WORKER: &str = r"
 my ($used, $last) = (0, 0);
 while ($used < $ARGV[0]) {
@@ -189,7 +191,7 @@ const SMALL_SOURCE: &str = r#"
 int print(const char *text) { return printf("%d %zu %d\n", UNIT, strlen(text), atoi(text)); }
 "#;
 
-/// `forks COUNT STEPS` starts children one after the other, and computes for so many steps after each.
+/// C source of `forks COUNT STEPS`, which forks children one at a time and computes for STEPS steps after each.
 const FORKS: &str = r"
 #include <stdlib.h>
 #include <sys/wait.h>

@@ -1,15 +1,15 @@
-//! The usual targets: what can be decoded can be encoded, and comes to the same again.
+//! Common fuzz targets: round-trip checks that whatever decodes can be encoded and decodes to the same thing again.
 
 use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::Outcome;
 
-/// Something that is attacked.
+/// A decoder under test.
 pub type Decoder = Box<dyn FnMut(&[u8]) -> Outcome>;
 
-/// Decodes an input, and what was decoded once more from its own encoding, which must come to the same bytes and be no
-/// longer than the input was. (Values are not compared: some hold numbers that are not equal to themselves.)
+/// Returns a target that decodes an input and checks the round trip: the re-encoding must be stable and no longer than
+/// the input. It compares bytes, not values, because some values contain NaN.
 pub fn codec<T: Debug + 'static, E: Debug + 'static>(
     decode: impl Fn(&[u8]) -> Result<T, E> + 'static,
     encode: impl Fn(&T) -> Result<Vec<u8>, E> + 'static,
@@ -18,19 +18,19 @@ pub fn codec<T: Debug + 'static, E: Debug + 'static>(
         let decoded = decode(input);
         let outcome = Outcome::of(&decoded);
         if let Ok(value) = decoded {
-            let once = encode(&value).expect("what was decoded can be encoded");
-            assert!(once.len() <= input.len(), "{} bytes have become {}", input.len(), once.len());
-            // Each of the two may be as large as the bound allows.
+            let once = encode(&value).expect("a decoded value must be encodable");
+            assert!(once.len() <= input.len(), "re-encoding grew the input from {} to {} bytes", input.len(), once.len());
+            // Drop the first value before decoding again, since each may use the whole memory limit.
             drop(value);
-            let again = decode(&once).expect("what was encoded can be decoded");
-            assert!(encode(&again).expect("and encoded again") == once, "it does not come to the same again");
+            let again = decode(&once).expect("an encoded value must be decodable");
+            assert!(encode(&again).expect("a decoded value must be encodable again") == once, "the encoding changed in a round trip");
         }
         outcome
     })
 }
 
-/// Parses a text, and what was parsed once more from the text that it is shown as. What is not UTF-8 is read as
-/// programs read file names: with replacement characters.
+/// Returns a target that parses text and checks that the value survives being displayed and parsed again. Invalid UTF-8
+/// is converted with replacement characters, as is done for file names.
 pub fn text<T: Debug + PartialEq + 'static, E: Debug + 'static>(
     parse: impl Fn(&str) -> Result<T, E> + 'static,
     show: impl Fn(&T) -> String + 'static,
@@ -38,13 +38,13 @@ pub fn text<T: Debug + PartialEq + 'static, E: Debug + 'static>(
     Box::new(move |input| {
         let parsed = parse(&String::from_utf8_lossy(input));
         if let Ok(value) = &parsed {
-            assert_eq!(&parse(&show(value)).expect("what is shown can be parsed"), value);
+            assert_eq!(&parse(&show(value)).expect("a displayed value must be parsable"), value);
         }
         Outcome::of(&parsed)
     })
 }
 
-/// Several small targets with one corpus: an input's first byte says which one the rest is for.
+/// Combines several small targets that share one corpus: an input's first byte selects the target for the rest.
 pub fn choice<const N: usize>(mut decoders: [Decoder; N]) -> Decoder {
     Box::new(move |input| {
         let (first, rest) = input.split_first().unwrap_or((&0, &[]));
@@ -57,7 +57,7 @@ pub fn choice<const N: usize>(mut decoders: [Decoder; N]) -> Decoder {
     })
 }
 
-/// A valid input of a [`choice`].
+/// Builds an input for a [`choice`] by prefixing the number of the decoder.
 #[must_use]
 pub fn chosen(decoder: u8, input: &[u8]) -> Vec<u8> {
     [&[decoder], input].concat()

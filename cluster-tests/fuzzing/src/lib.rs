@@ -1,30 +1,30 @@
-//! Attacks: hostile bytes for every decoder, within bounds of time and memory. For tests only.
+//! A mutation fuzzer for all decoders, with time and memory limits. For tests only.
 //!
-//! A [`Target`] is a decoder under attack. [`Target::run`] is called from an ordinary test of the crate that owns the
-//! decoder: it runs every file of the target's corpus as it is, and then mutations of them until its time is over. An
-//! input that panics, takes too long or allocates too much fails the test, is written to a file, and is replayed by
-//! every later run once that file lies in the corpus.
+//! A [`Target`] is a decoder under test. An ordinary test in the crate that owns the decoder calls [`Target::run`],
+//! which runs every file of the target's corpus unchanged and then mutations of them until its time budget is used up.
+//! An input that panics, takes too long or allocates too much fails the test and is written to a file. Once that file
+//! is added to the corpus, every later run replays it.
 //!
 //! ```text
 //! corpus/NAME/*  ──▶ pool ──▶ mutate ──▶ decoder ──▶ panic, slow, too much memory: a finding
 //!                     ▲                     │
 //!                     └──── a new outcome ──┘
 //! ```
-//! The bounds: one second and 16 MiB for each input, whatever it says of itself, and an end after ten seconds for one
-//! that never comes to an end. Time is taken from a clock, and memory is counted by the allocator: what was held at a
-//! time beyond what was held before. The process as a whole has 4 GiB of addresses, so that what would take the
-//! machine's memory at once ends the test.
+//! Each input is limited to one second and 16 MiB, whatever lengths it claims, and one that hangs is aborted after ten
+//! seconds. Time is measured with a clock, and memory by the allocator as the peak above the previous usage. The whole
+//! process is limited to 4 GiB of address space, so that a huge allocation ends the test rather than exhausting the
+//! machine.
 //!
-//! There is no instrumentation: what is new is told by what the decoder says ([`Outcome`]) and by how often and how
-//! much it allocated on the way there. The same seed gives the same inputs in the same order.
+//! There is no coverage instrumentation. An input counts as new based on the decoder's result ([`Outcome`]) and on how
+//! often and how much it allocated. The same seed gives the same inputs in the same order.
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `HOMING_FULL=1` | ten minutes of processor time per target instead of a second, from a seed of the moment |
-//! | `HOMING_FUZZ_S=60` | so many seconds of it per target |
-//! | `HOMING_FUZZ_SEED=7` | this seed |
-//! | `HOMING_FUZZ_TRACE=1` | every input is written to a file before it runs: for one that takes the process with it |
-//! | `HOMING_FUZZ_CORPUS=write` | first the corpus's valid inputs are written anew |
+//! | `HOMING_FULL=1` | ten minutes of CPU time per target instead of one second, with a fresh seed |
+//! | `HOMING_FUZZ_S=60` | this many seconds of CPU time per target |
+//! | `HOMING_FUZZ_SEED=7` | use this seed |
+//! | `HOMING_FUZZ_TRACE=1` | write every input to a file before running it, to find one that crashes the process |
+//! | `HOMING_FUZZ_CORPUS=write` | regenerate the corpus's valid inputs first |
 #![forbid(unsafe_code)]
 
 mod codec;
@@ -42,12 +42,12 @@ pub use outcome::Outcome;
 pub use search::{Budget, Finding, Flaw, Ran};
 pub use target::{ALLOCATED_MAX, Target};
 
-/// The most bytes that `run` has allocated at a time on this thread.
+/// Returns the peak number of bytes that `run` allocates on this thread.
 pub fn allocated(run: impl FnOnce()) -> u64 {
     allocation_counter::measure(run).bytes_max
 }
 
-/// The target of this name, whose corpus lies in `corpus/NAME` of the crate that names it.
+/// Creates the fuzz target of this name, whose corpus is in `corpus/NAME` of the calling crate.
 #[macro_export]
 macro_rules! target {
     ($name:literal) => {

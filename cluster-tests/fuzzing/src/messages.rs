@@ -1,4 +1,4 @@
-//! Messages as the wire carries them, for the decoders of all that read them.
+//! Fuzz targets and corpus inputs for messages in the wire format.
 
 use std::fmt::Debug;
 
@@ -8,28 +8,28 @@ use transport::wire::{self, WireError};
 
 use crate::codec::{Decoder, chosen, codec};
 
-/// One message as it travels.
+/// Encodes one message in the wire format.
 ///
 /// # Errors
-/// Those of its encoder.
+/// Returns the encoder's error.
 pub fn encoded<T: Serialize>(message: &T) -> Result<Vec<u8>, WireError> {
     let mut bytes = Vec::new();
     wire::encode(message, &mut bytes).map(|()| bytes)
 }
 
-/// Whoever reads messages of this type.
+/// Returns a round-trip fuzz target for messages of type `T`.
 #[must_use]
 pub fn messages<T: Serialize + DeserializeOwned + Debug + 'static>() -> Decoder {
     codec(wire::decode::<T>, encoded)
 }
 
-/// Valid inputs of one decoder of a choice.
+/// Encodes `messages` as named, valid corpus inputs for decoder number `decoder` of a choice.
 ///
 /// # Panics
-/// When one of them cannot be encoded.
+/// Panics if a message cannot be encoded.
 #[must_use]
 pub fn all<T: Serialize>(decoder: u8, name: &str, messages: &[T]) -> Vec<(String, Vec<u8>)> {
-    let encoded = |message| encoded(message).expect("a message that can be encoded");
+    let encoded = |message| encoded(message).expect("a sample message must be encodable");
     let named = messages.iter().enumerate();
     named.map(|(n, message)| (format!("{name}-{n}"), chosen(decoder, &encoded(message)))).collect()
 }

@@ -1,19 +1,19 @@
-//! Making hostile inputs out of good ones.
+//! Mutates valid inputs into malformed ones.
 
 use crate::random::Random;
 
-/// What mutations draw from.
+/// The data and limits that mutations use.
 #[derive(Debug)]
 pub(crate) struct Material<'a> {
-    /// Another input, to take pieces from.
+    /// Another input, to splice pieces from.
     pub(crate) other: &'a [u8],
-    /// Words of the target's language.
+    /// Dictionary of tokens of the target's format.
     pub(crate) words: &'a [&'a [u8]],
-    /// No input becomes longer, in bytes.
+    /// Maximum length of a mutated input, in bytes.
     pub(crate) length_max: usize,
 }
 
-/// Changes an input in one to some places.
+/// Applies one or a few random mutations to an input.
 pub(crate) fn mutate(input: &mut Vec<u8>, material: &Material<'_>, random: &mut Random) {
     let times = 1 + random.below(2) * random.below(6);
     for _ in 0..times {
@@ -71,8 +71,8 @@ fn flip(input: &mut [u8], at: usize, random: &mut Random) {
     }
 }
 
-/// Puts a number there that lengths, counts and addresses are likely to be wrong about, in one of the forms that
-/// lengths have: fixed, as a varint of the wire, or as digits.
+/// Writes a boundary value that is likely to break lengths, counts or addresses, encoded as a fixed-width integer, a
+/// wire varint or decimal digits.
 fn tamper(input: &mut Vec<u8>, at: usize, random: &mut Random) {
     let near = random.below(5) as u64;
     let lengths = [input.len(), input.len() - at, at].map(|length| length as u64);
@@ -100,7 +100,7 @@ fn tamper(input: &mut Vec<u8>, at: usize, random: &mut Random) {
     }
 }
 
-/// A little more or less than what is there.
+/// Adds a small positive or negative amount to the integer at `at`.
 fn count(input: &mut [u8], at: usize, random: &mut Random) {
     let change = random.below(9) as u64;
     let width = [1, 2, 4, 8][random.below(4)];
@@ -112,7 +112,7 @@ fn count(input: &mut [u8], at: usize, random: &mut Random) {
     }
 }
 
-/// The same piece many times over: what is small for each is large for all.
+/// Repeats a piece of the input many times, to expose costs that are small per element but large in total.
 fn repeat(input: &mut Vec<u8>, at: usize, room: usize, random: &mut Random) {
     let copied = input[piece(input.len(), at, random)].to_vec();
     if copied.is_empty() {
@@ -136,12 +136,12 @@ fn overwrite(input: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     input.splice(at..end, bytes.iter().copied());
 }
 
-/// Large inputs cost much time, and find what they find in a few.
+/// Returns a length limit that is usually small: large inputs are slow, and a few of them are enough.
 fn rarely_all(room: usize, random: &mut Random) -> usize {
     if random.one_in(64) { room } else { room.min(1024) }
 }
 
-/// Ends of ranges: of integers, of varint forms, of pages and of homing's own limits.
+/// Boundary values of integer types, varint encodings, page sizes and homing's own limits.
 const INTERESTING: &[u64] = &[
     0,
     1,

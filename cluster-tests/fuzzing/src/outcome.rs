@@ -1,20 +1,20 @@
-//! What a decoder made of an input, and whether it is something new.
+//! Classifies a decoder's results, so that the fuzzer can recognize new behaviour.
 
 use std::fmt::{self, Debug, Write};
 use std::hash::{DefaultHasher, Hasher};
 
-/// What a decoder made of an input.
+/// A decoder's result for one input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// It meant something.
+    /// Whether the input decoded successfully.
     pub accepted: bool,
-    /// Inputs of one class are alike. It must depend on nothing but the input.
+    /// Hash that groups inputs with similar results. It must depend only on the input.
     pub class: u64,
 }
 
 impl Outcome {
-    /// The class of a value is which variants, fields and types it is made of, not the numbers and texts in it; the
-    /// class of an error is its words without numbers.
+    /// Classifies a result. A value's class depends on its variants, fields and types, but not on the numbers and
+    /// strings in it; an error's class depends on its text without numbers.
     pub fn of<T: Debug, E: Debug>(result: &Result<T, E>) -> Outcome {
         match result {
             Ok(value) => Outcome { accepted: true, class: shape(value, Texts::LeftOut) },
@@ -22,23 +22,23 @@ impl Outcome {
         }
     }
 
-    /// Accepted; its class is that of this value.
+    /// Returns an accepted outcome, classified by `value`.
     pub fn accepted(value: &impl Debug) -> Outcome {
         Outcome { accepted: true, class: shape(value, Texts::LeftOut) }
     }
 
-    /// Refused; its class is that of this error.
+    /// Returns a refused outcome, classified by `error`.
     pub fn refused(error: &impl Debug) -> Outcome {
         Outcome { accepted: false, class: shape(error, Texts::Kept) }
     }
 }
 
-/// Whether quoted texts count.
+/// Whether quoted strings contribute to the class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Texts {
-    /// They come from the decoder.
+    /// Include them, because they come from the decoder.
     Kept,
-    /// They come from the input, and would make each one a class of its own.
+    /// Ignore them, because they come from the input and would give every input its own class.
     LeftOut,
 }
 
@@ -52,13 +52,13 @@ fn shape(value: &impl Debug, texts: Texts) -> u64 {
         left: SHAPE_BYTES_MAX,
         hasher: DefaultHasher::new(),
     };
-    // It fails only when there was enough of it.
+    // Writing fails only when `SHAPE_BYTES_MAX` is reached.
     let _ = write!(words, "{value:?}");
     words.end();
     words.hasher.finish()
 }
 
-/// Hashes the words of a debug text; the same word several times in a row, as in a list, counts once.
+/// Hashes the words of `Debug` output; consecutive repetitions of a word, as in a list, count once.
 struct Words {
     texts: Texts,
     in_text: bool,
@@ -102,7 +102,7 @@ impl Write for Words {
     }
 }
 
-/// Of a debug text: what follows makes nothing new.
+/// Maximum bytes of `Debug` output that contribute to a class.
 const SHAPE_BYTES_MAX: usize = 2048;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The inputs that mutations start from: the corpus, and what turned out to be new.
+//! The inputs that mutations start from: the corpus, and generated inputs that produced a new outcome.
 
 use std::collections::HashSet;
 use std::fs;
@@ -15,13 +15,14 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Whether the target must take it: a corpus of valid inputs that are valid no more finds little.
+    /// Returns whether the target must accept this input. This catches seeds that have become invalid and would find
+    /// little.
     pub(crate) fn must_be_accepted(&self) -> bool {
         self.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(VALID))
     }
 }
 
-/// Reads a corpus, in the order of its names.
+/// Reads a corpus, sorted by file name.
 pub(crate) fn read(dir: &Path) -> io::Result<Vec<Entry>> {
     let mut paths: Vec<PathBuf> =
         fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path())).collect::<io::Result<_>>()?;
@@ -29,7 +30,7 @@ pub(crate) fn read(dir: &Path) -> io::Result<Vec<Entry>> {
     paths.into_iter().map(|path| Ok(Entry { input: fs::read(&path)?, path })).collect()
 }
 
-/// Writes the valid inputs of a corpus in the place of the former ones. What was found stays.
+/// Replaces the valid inputs of a corpus. Inputs saved from findings are kept.
 pub(crate) fn write(dir: &Path, valid: &[(String, Vec<u8>)]) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     for former in read(dir)?.iter().filter(|entry| entry.must_be_accepted()) {
@@ -38,26 +39,26 @@ pub(crate) fn write(dir: &Path, valid: &[(String, Vec<u8>)]) -> io::Result<()> {
     valid.iter().try_for_each(|(name, input)| fs::write(dir.join(format!("{VALID}{name}")), input))
 }
 
-/// What a file that must be accepted begins with.
+/// File name prefix of inputs that the target must accept.
 const VALID: &str = "valid-";
 
-/// Inputs, and which signatures were seen.
+/// The inputs to mutate, and the outcome signatures seen so far.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     inputs: Vec<Vec<u8>>,
-    /// The first ones, which are never given up.
+    /// Number of corpus inputs at the start of `inputs`; they are never evicted.
     kept: usize,
     seen: HashSet<u64>,
 }
 
 impl Pool {
-    /// An input of the corpus.
+    /// Adds an input from the corpus.
     pub(crate) fn keep(&mut self, input: Vec<u8>) {
         self.inputs.push(input);
         self.kept = self.inputs.len();
     }
 
-    /// An input of which the target said this; kept if nothing said so before.
+    /// Adds a generated input if its outcome signature is new.
     pub(crate) fn offer(&mut self, input: &[u8], signature: u64, random: &mut Random) {
         if input.len() > INPUT_BYTES_MAX || self.seen.len() >= SEEN_MAX || !self.seen.insert(signature) {
             return;
@@ -71,22 +72,22 @@ impl Pool {
     }
 
     pub(crate) fn pick(&self, random: &mut Random) -> &[u8] {
-        // Half of the time a corpus that is small among much that was found is at least heard.
+        // Pick only from the corpus a quarter of the time, so that generated inputs do not crowd it out.
         let among = if random.one_in(4) { self.kept } else { self.inputs.len() };
         random.pick(&self.inputs[..among]).map_or(&[], Vec::as_slice)
     }
 
-    /// How many different outcomes there were.
+    /// Returns the number of distinct outcomes seen.
     pub(crate) fn outcomes(&self) -> usize {
         self.seen.len()
     }
 }
 
-/// Longer ones are not kept: each mutation of one costs as much as many of another.
+/// Maximum length of a generated input to keep; mutating a long one costs as much as many short ones.
 const INPUT_BYTES_MAX: usize = 16 * 1024;
 
-/// Inputs kept beside the corpus.
+/// Maximum number of generated inputs kept in addition to the corpus.
 const FOUND_MAX: usize = 1024;
 
-/// Signatures remembered; who gets beyond that has signatures that say nothing.
+/// Maximum number of signatures remembered; a target that exceeds it has signatures too fine-grained to be useful.
 const SEEN_MAX: usize = 64 * 1024;

@@ -1,6 +1,6 @@
-//! Chance that can be had again.
+//! A seeded, reproducible random number generator.
 
-/// SplitMix64: small, and good enough to choose mutations.
+/// SplitMix64 generator: small, and good enough to choose mutations.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(u64);
 
@@ -17,13 +17,13 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// Less than `bound`; 0 if that is 0.
+    /// Returns a number less than `bound`, or 0 if `bound` is 0.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         let bound = bound.max(1) as u64;
         usize::try_from(self.next() % bound).unwrap_or(0)
     }
 
-    /// One time in `times`.
+    /// Returns true with probability `1 / times`.
     pub(crate) fn one_in(&mut self, times: usize) -> bool {
         self.below(times) == 0
     }
@@ -36,7 +36,7 @@ impl Random {
         from.get(self.below(from.len()))
     }
 
-    /// At most `most`, and mostly small: every order of magnitude is as likely as the next one.
+    /// Returns a length of at most `max`, biased towards small values: every order of magnitude is equally likely.
     pub(crate) fn length(&mut self, most: usize) -> usize {
         let orders = most.checked_ilog2().map_or(0, |order| order as usize + 1);
         let order = self.below(orders + 1);

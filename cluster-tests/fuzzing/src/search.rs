@@ -1,4 +1,4 @@
-//! The search: runs inputs one after the other and judges each.
+//! The fuzzing loop: runs inputs one at a time and checks each for panics, slowness and excessive allocation.
 
 use std::any::Any;
 use std::fmt;
@@ -17,63 +17,63 @@ use crate::pool::{Entry, Pool};
 use crate::random::Random;
 use crate::watch::Watch;
 
-/// How long a search goes on, and what it makes of an input.
+/// Limits for a whole fuzzing run and for each input.
 #[derive(Clone, Debug)]
 pub struct Budget {
-    /// Where chance begins.
+    /// Seed of the random number generator.
     pub seed: u64,
-    /// So much processor time, at most: on a busy machine a search takes longer, and does as much.
+    /// Maximum CPU time. On a busy machine a run takes longer but does the same amount of work.
     pub time: Duration,
-    /// So many inputs, at most.
+    /// Maximum number of inputs.
     pub inputs: u64,
-    /// Longer than this no input may take.
+    /// Maximum CPU time for one input.
     pub input_time_max: Duration,
-    /// More than this no input may have allocated at a time, in bytes.
+    /// Maximum peak allocation for one input, in bytes.
     pub allocated_max: u64,
-    /// Every input is written there before it runs.
+    /// File to which each input is written before it runs.
     pub trace: Option<PathBuf>,
 }
 
-/// What a search without a finding has done.
+/// Statistics of a fuzzing run that found no failure.
 #[derive(Clone, Debug)]
 pub struct Ran {
-    /// Inputs, those of the corpus included.
+    /// Number of inputs run, including those of the corpus.
     pub inputs: u64,
-    /// Processor time that it took.
+    /// CPU time used.
     pub time: Duration,
-    /// Inputs that the target accepted.
+    /// Number of inputs that the target accepted.
     pub accepted: u64,
-    /// Different outcomes.
+    /// Number of distinct outcomes.
     pub outcomes: usize,
-    /// The longest time that one input took of a processor.
+    /// CPU time of the slowest input.
     pub slowest: Duration,
-    /// The most that one input had allocated at a time, in bytes.
+    /// Highest peak allocation of any input, in bytes.
     pub allocated: u64,
 }
 
-/// An input that must not be.
+/// An input that made the target fail.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// What is wrong with it.
+    /// How the target failed.
     pub flaw: Flaw,
-    /// The input.
+    /// The failing input.
     pub input: Vec<u8>,
-    /// How many inputs ran, this one included.
+    /// Number of inputs run, including this one.
     pub inputs: u64,
 }
 
-/// What is wrong with an input.
+/// The kinds of failure that the fuzzer detects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Flaw {
     /// The target panicked, with this message.
     Panic(String),
-    /// It took a processor for so long, also when it was tried again.
+    /// The input took this much CPU time, even when retried.
     Slow(Duration),
-    /// It had allocated so many bytes at a time.
+    /// The input's peak allocation, in bytes, exceeded the limit.
     Allocated(u64),
-    /// The corpus says that it is valid, and the target refuses it.
+    /// The target rejected this corpus file, which is marked as valid.
     Refused(PathBuf),
-    /// It cannot be written down.
+    /// The input could not be written to the trace file.
     Trace(io::ErrorKind),
 }
 
@@ -82,9 +82,9 @@ impl fmt::Display for Flaw {
         match self {
             Flaw::Panic(message) => write!(f, "the target panicked: {message}"),
             Flaw::Slow(time) => write!(f, "one input took {time:?}"),
-            Flaw::Allocated(bytes) => write!(f, "one input had {bytes} bytes allocated at a time"),
-            Flaw::Refused(path) => write!(f, "{} should be valid and is refused", path.display()),
-            Flaw::Trace(error) => write!(f, "the input cannot be written down: {error}"),
+            Flaw::Allocated(bytes) => write!(f, "one input had a peak allocation of {bytes} bytes"),
+            Flaw::Refused(path) => write!(f, "{} is marked as valid, but the target rejected it", path.display()),
+            Flaw::Trace(error) => write!(f, "cannot write the input to the trace file: {error}"),
         }
     }
 }
@@ -121,7 +121,7 @@ pub(crate) fn search(
     Ok(Ran { time: processor_time() - began, outcomes: pool.outcomes(), ..trial.ran })
 }
 
-/// What was heard of an input.
+/// The outcome and allocation counts of one input.
 struct Heard {
     outcome: Outcome,
     allocations: u64,
@@ -129,7 +129,7 @@ struct Heard {
 }
 
 impl Heard {
-    /// Inputs of one signature are alike. How often memory was allocated tells how far a decoder has got.
+    /// Returns a hash that groups similar inputs. The allocation count approximates how far the decoder got.
     fn signature(&self) -> u64 {
         let order = |number: u64| number.checked_ilog2().map_or(0, |order| order + 1);
         let allocations =
@@ -157,7 +157,7 @@ impl Trial<'_> {
             return Err(self.finding(Flaw::Trace(error.kind()), input));
         }
         let (heard, mut time) = self.once(input)?;
-        // Interrupts make any input slow now and then, but not always the same one.
+        // Interrupts can make any input slow once, so retry before reporting it.
         for _ in 0..RETRIES {
             if time > self.budget.input_time_max {
                 time = time.min(self.once(input)?.1);
@@ -169,12 +169,12 @@ impl Trial<'_> {
     }
 
     fn once(&mut self, input: &[u8]) -> Result<(Heard, Duration), Finding> {
-        let mut outcome = Err("it did not run".to_owned());
+        let mut outcome = Err("the target did not run".to_owned());
         let target = &mut self.target;
         self.watch.begin(input);
         let began = processor_time();
         let memory = allocation_counter::measure(|| {
-            // After a panic the search ends, so nobody sees what it has left half done.
+            // A panic ends the run, so any inconsistent state that it leaves is never observed.
             outcome = catch_unwind(AssertUnwindSafe(|| target(input))).map_err(|panic| message(&*panic));
         });
         let time = processor_time() - began;
@@ -206,7 +206,7 @@ impl Default for Ran {
     }
 }
 
-/// Of this thread.
+/// Returns the CPU time of the calling thread.
 fn processor_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
@@ -214,8 +214,8 @@ fn processor_time() -> Duration {
 
 fn message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "without a message".to_owned())
+    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "(no panic message)".to_owned())
 }
 
-/// How often an input that seems to be slow is tried again.
+/// Number of retries for an input that seems slow.
 const RETRIES: u32 = 2;

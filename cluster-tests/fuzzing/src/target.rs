@@ -1,4 +1,4 @@
-//! A decoder under attack, and its corpus on disk.
+//! A fuzz target: a decoder and its corpus on disk.
 
 use std::env;
 use std::fmt::Write;
@@ -14,7 +14,7 @@ use crate::pool;
 use crate::search::{Budget, Finding, Ran, search};
 use crate::watch::Watch;
 
-/// A decoder under attack.
+/// The name, corpus and limits of a decoder to fuzz.
 #[derive(Clone, Debug)]
 pub struct Target {
     name: &'static str,
@@ -25,7 +25,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// The target whose corpus lies in `corpora/NAME`; see [`target!`](macro@crate::target).
+    /// Creates the target whose corpus is in `corpora/NAME`; see [`target!`](macro@crate::target).
     #[must_use]
     pub fn new(corpora: &str, name: &'static str) -> Target {
         Target {
@@ -37,49 +37,49 @@ impl Target {
         }
     }
 
-    /// Inputs have at most so many bytes instead of 4 KiB.
+    /// Sets the maximum input length in bytes. The default is 4 KiB.
     #[must_use]
     pub fn length_max(self, bytes: usize) -> Target {
         Target { length_max: bytes, ..self }
     }
 
-    /// An input may allocate at most so many bytes at a time instead of [`ALLOCATED_MAX`].
+    /// Sets the maximum peak allocation per input in bytes. The default is [`ALLOCATED_MAX`].
     #[must_use]
     pub fn allocated_max(self, bytes: u64) -> Target {
         Target { allocated_max: bytes, ..self }
     }
 
-    /// Words of the target's language, which chance would seldom put together.
+    /// Sets the dictionary: tokens of the input format that random mutation would rarely produce.
     #[must_use]
     pub fn words(self, words: &'static [&'static [u8]]) -> Target {
         Target { words, ..self }
     }
 
-    /// Valid inputs with their names, which `HOMING_FUZZ_CORPUS=write` writes into the corpus.
+    /// Supplies named valid inputs, which are written to the corpus if `HOMING_FUZZ_CORPUS=write` is set.
     ///
     /// # Panics
-    /// When the corpus is to be written and cannot be.
+    /// If writing the corpus fails.
     #[must_use]
     pub fn valid<N: Into<String>>(self, inputs: impl FnOnce() -> Vec<(N, Vec<u8>)>) -> Target {
         if env::var("HOMING_FUZZ_CORPUS").is_ok_and(|wish| wish == "write") {
             let inputs: Vec<_> = inputs().into_iter().map(|(name, input)| (name.into(), input)).collect();
-            pool::write(&self.corpus, &inputs).expect("the corpus can be written");
+            pool::write(&self.corpus, &inputs).expect("cannot write the corpus");
         }
         self
     }
 
-    /// Attacks `decoder` for as long as the environment says, and tells on standard output how that went.
+    /// Fuzzes `decoder` for the time set in the environment and prints statistics to standard output.
     ///
     /// # Panics
-    /// When an input is found that panics, takes too long or allocates too much; when there is no corpus.
+    /// If an input panics, takes too long or allocates too much, or if the corpus is missing.
     pub fn run(self, mut decoder: impl FnMut(&[u8]) -> Outcome) {
         let budget = self.budget();
-        println!("{}: seed {}, for {:?}", self.name, budget.seed, budget.time);
+        println!("{}: seed {}, fuzzing for {:?}", self.name, budget.seed, budget.time);
         limit_address_space();
         let stuck = self.clone();
-        // Nothing can be said to it any more but that the process ends.
+        // A stuck thread cannot be interrupted, so abort the process.
         let watch = Watch::start(STUCK_AFTER, move |input| {
-            eprintln!("{}", stuck.report(&format!("one input does not end within {STUCK_AFTER:?}"), input));
+            eprintln!("{}", stuck.report(&format!("one input did not finish within {STUCK_AFTER:?}"), input));
             std::process::abort();
         });
         match self.search(&budget, &watch, &mut decoder) {
@@ -91,13 +91,13 @@ impl Target {
         }
     }
 
-    /// Attacks `decoder` within a budget.
+    /// Fuzzes `decoder` within the given budget.
     ///
     /// # Errors
-    /// The first input that must not be.
+    /// Returns the first failing input.
     ///
     /// # Panics
-    /// When there is no corpus.
+    /// If the corpus is missing.
     pub fn within(&self, budget: &Budget, mut decoder: impl FnMut(&[u8]) -> Outcome) -> Result<Ran, Finding> {
         self.search(budget, &Watch::start(STUCK_AFTER, |_| {}), &mut decoder)
     }
@@ -109,7 +109,7 @@ impl Target {
         decoder: &mut dyn FnMut(&[u8]) -> Outcome,
     ) -> Result<Ran, Finding> {
         let corpus = pool::read(&self.corpus).unwrap_or_default();
-        assert!(!corpus.is_empty(), "{} holds no corpus", self.corpus.display());
+        assert!(!corpus.is_empty(), "no corpus in {}", self.corpus.display());
         search(&corpus, (self.words, self.length_max), budget, watch, decoder)
     }
 
@@ -118,7 +118,8 @@ impl Target {
         let full = env::var_os("HOMING_FULL").is_some();
         let seconds = number("HOMING_FUZZ_S").unwrap_or(if full { FULL_S } else { SHORT_S });
         let moment = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
-        // What fails in the everyday run fails for everyone; the long one is for what nobody has seen yet.
+        // Default runs use a fixed seed so that failures are reproducible; full runs use a new seed to find new
+        // failures.
         let seed = number("HOMING_FUZZ_SEED").unwrap_or(if full { moment } else { 1 });
         let trace = env::var_os("HOMING_FUZZ_TRACE").map(|_| findings().join(format!("{}-trace", self.name)));
         if trace.is_some() {
@@ -139,13 +140,13 @@ impl Target {
         let seconds = time.as_secs_f64();
         let per_s = if seconds > 0.0 { *inputs as f64 / seconds } else { 0.0 };
         format!(
-            "{}: {inputs} inputs in {seconds:.1} s ({per_s:.0}/s), {accepted} accepted, {outcomes} outcomes, \
-             slowest {slowest:?}, at most {allocated} bytes allocated",
+            "{}: {inputs} inputs in {seconds:.1} s ({per_s:.0}/s), {accepted} accepted, {outcomes} \
+             distinct outcomes, slowest input {slowest:?}, peak allocation {allocated} bytes",
             self.name
         )
     }
 
-    /// Writes the input down and says how to run it again.
+    /// Saves the input to a file and returns a report that explains how to reproduce the failure.
     fn report(&self, what: &str, input: &[u8]) -> String {
         let mut hasher = DefaultHasher::new();
         input.hash(&mut hasher);
@@ -161,46 +162,46 @@ impl Target {
             let _ = write!(text, "\n  in hexadecimal: {digits}");
         }
         let _ =
-            write!(text, "\n  copy it to {}: every run begins with what lies there", self.corpus.display());
+            write!(text, "\n  to reproduce, copy it to {}: every run starts with the files in that directory", self.corpus.display());
         text
     }
 }
 
-/// Beside the test's own binary, where nothing is kept for ever.
+/// Returns the directory for failing inputs. It is in the build directory, so the files are temporary.
 fn findings() -> PathBuf {
     let binary = env::current_exe().unwrap_or_default();
     binary.parent().and_then(Path::parent).map_or_else(env::temp_dir, Path::to_owned).join("fuzz")
 }
 
-/// An allocation that nobody could measure because it took the machine's memory ends the process instead.
+/// Limits the address space, so that a huge allocation aborts the process instead of exhausting the machine's memory.
 fn limit_address_space() {
     let Rlimit { maximum, .. } = getrlimit(Resource::As);
     let limit =
         Rlimit { current: Some(maximum.map_or(ADDRESS_SPACE, |most| most.min(ADDRESS_SPACE))), maximum };
-    // Where it is refused, a stricter one holds.
+    // If this fails, a stricter limit is already in place.
     let _ = setrlimit(Resource::As, limit);
 }
 
-/// Bytes of an input, unless a target has a reason for others.
+/// Default maximum input length, in bytes.
 const LENGTH_MAX: usize = 4096;
 
-/// Bytes that one input may have allocated at a time, unless a target has a reason for others: 16 MiB.
+/// Default maximum peak allocation per input, in bytes: 16 MiB.
 pub const ALLOCATED_MAX: u64 = 16 * 1024 * 1024;
 
-/// Of the whole process.
+/// Address space limit of the whole process, in bytes.
 const ADDRESS_SPACE: u64 = 4 << 30;
 
-/// Longer than this no input may take.
+/// Maximum CPU time for one input.
 const INPUT_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// An input that takes so long is taken for one that never ends.
+/// An input that runs this long is treated as a hang.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 
-/// Seconds per target in the everyday run.
+/// Seconds per target in a default run.
 const SHORT_S: u64 = 1;
 
-/// Seconds per target in the full run.
+/// Seconds per target in a full run (`HOMING_FULL`).
 const FULL_S: u64 = 600;
 
-/// Shorter inputs are shown.
+/// Inputs up to this length are also printed in hexadecimal.
 const SHOWN_BYTES_MAX: usize = 256;

@@ -1,11 +1,11 @@
-//! Notices an input that never comes to an end: nobody else could say which it was.
+//! Detects an input that hangs the target, and identifies it for the report.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-/// Watches the thread that runs the inputs.
+/// A watchdog for the thread that runs the inputs.
 #[derive(Debug)]
 pub(crate) struct Watch {
     present: Arc<Mutex<Present>>,
@@ -17,12 +17,13 @@ pub(crate) struct Watch {
 struct Present {
     input: Vec<u8>,
     runs: bool,
-    /// How often it was seen to run: a machine or a process that stood still for a while is seen once.
+    /// Number of polls that saw this input running. Counting polls, not time, ignores a suspension of the machine or
+    /// process.
     looks: u32,
 }
 
 impl Watch {
-    /// Calls `on_stuck` once, on a thread of its own, with an input that runs for longer than `limit`.
+    /// Starts the watchdog thread, which calls `on_stuck` once with the first input that runs longer than `limit`.
     pub(crate) fn start(limit: Duration, on_stuck: impl FnOnce(&[u8]) + Send + 'static) -> Watch {
         let (present, over) = (Arc::new(Mutex::new(Present::default())), Arc::new(AtomicBool::new(false)));
         let (seen, ends) = (Arc::clone(&present), Arc::clone(&over));
@@ -44,7 +45,7 @@ impl Watch {
         Watch { present, over, thread: Some(thread) }
     }
 
-    /// From now on this input runs.
+    /// Records that `input` has started to run.
     pub(crate) fn begin(&self, input: &[u8]) {
         let mut present = lock(&self.present);
         present.input.clear();
@@ -53,7 +54,7 @@ impl Watch {
         present.looks = 0;
     }
 
-    /// It has come to its end.
+    /// Records that the current input has finished.
     pub(crate) fn end(&self) {
         lock(&self.present).runs = false;
     }
@@ -64,13 +65,13 @@ impl Drop for Watch {
         self.over.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             thread.thread().unpark();
-            // Its panic would be one of `on_stuck`, which has been heard.
+            // The thread can only panic in `on_stuck`, and that panic has already been printed.
             let _ = thread.join();
         }
     }
 }
 
-/// At an input that does not end, within the limit.
+/// Number of polls within the time limit.
 const LOOKS: u32 = 4;
 
 fn lock(present: &Mutex<Present>) -> MutexGuard<'_, Present> {

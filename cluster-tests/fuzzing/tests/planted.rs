@@ -1,4 +1,4 @@
-//! The search finds what it is for: each of these decoders has a flaw behind some structure.
+//! Tests that the fuzzer finds planted bugs, each reachable only by a well-formed input.
 
 use std::process::Command;
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use fuzzing::{Budget, Finding, Flaw, Outcome, Ran, target};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-/// Keeps a processor busy for so long, however crowded it is.
+/// Spins for `time` of CPU time, however loaded the machine is.
 fn compute(time: Duration) {
     let now = || clock_gettime(ClockId::ThreadCPUTime);
-    let (began, time) = (now(), Timespec::try_from(time).expect("a short time"));
+    let (began, time) = (now(), Timespec::try_from(time).expect("duration should fit in a timespec"));
     while now() - began < time {}
 }
 
@@ -32,21 +32,21 @@ enum Kind {
     Wrong,
 }
 
-/// Like homing's messages: a variant, a length, so many bytes, and a number.
+/// Parses a format like homing's messages: a variant tag, a length, that many bytes, and a number.
 fn parse(input: &[u8]) -> Result<(Kind, &[u8], u32), &'static str> {
-    let (variant, rest) = input.split_first().ok_or("nothing")?;
+    let (variant, rest) = input.split_first().ok_or("empty input")?;
     let kinds = [Kind::Plain, Kind::Slow, Kind::Greedy, Kind::Wrong];
     let kind = *kinds.get(usize::from(*variant)).ok_or("no such variant")?;
     let (length, rest) = rest.split_first_chunk().ok_or("no length")?;
-    let (name, rest) = rest.split_at_checked(u16::from_le_bytes(*length).into()).ok_or("cut short")?;
+    let (name, rest) = rest.split_at_checked(u16::from_le_bytes(*length).into()).ok_or("truncated")?;
     let number = rest.try_into().map(u32::from_le_bytes).map_err(|_| "no number")?;
     Ok((kind, name, number))
 }
 
-/// What is found with each of some seeds, and after how many inputs.
+/// Fuzzes `decoder` with five seeds and returns the finding of each.
 fn found(decoder: impl Fn(&[u8]) -> Outcome) -> Vec<Finding> {
     let search = |seed| target!("planted").within(&budget(seed), &decoder);
-    (1..=5).map(|seed| search(seed).expect_err("a finding")).collect()
+    (1..=5).map(|seed| search(seed).expect_err("the fuzzer should find the planted bug")).collect()
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn a_panic_behind_a_variant_and_a_number_is_found() {
     for finding in findings {
         assert_eq!(finding.flaw, Flaw::Panic("a planted overflow".into()));
         assert_eq!(parse(&finding.input).unwrap().0, Kind::Wrong);
-        println!("after {} inputs", finding.inputs);
+        println!("found after {} inputs", finding.inputs);
         assert!(finding.inputs < 500_000, "{}", finding.inputs);
     }
 }
@@ -80,7 +80,7 @@ fn an_allocation_that_a_length_asks_for_is_found() {
     });
     for finding in findings {
         assert!(matches!(finding.flaw, Flaw::Allocated(bytes) if bytes > 1 << 20), "{:?}", finding.flaw);
-        println!("after {} inputs", finding.inputs);
+        println!("found after {} inputs", finding.inputs);
         assert!(finding.inputs < 500_000, "{}", finding.inputs);
     }
 }
@@ -93,7 +93,7 @@ fn an_input_that_takes_too_long_is_found() {
         }
         Outcome::of(&parse(input))
     });
-    let finding = search.expect_err("a finding");
+    let finding = search.expect_err("the fuzzer should find the slow input");
     assert!(
         matches!(finding.flaw, Flaw::Slow(time) if time > Duration::from_millis(500)),
         "{:?}",
@@ -105,7 +105,7 @@ fn an_input_that_takes_too_long_is_found() {
 #[test]
 fn a_corpus_that_is_valid_no_more_is_noticed() {
     let refuses = |_: &[u8]| Outcome::refused(&"everything");
-    let finding = target!("planted").within(&budget(1), refuses).expect_err("a finding");
+    let finding = target!("planted").within(&budget(1), refuses).expect_err("the fuzzer should report the rejected corpus file");
     assert!(matches!(finding.flaw, Flaw::Refused(_)));
 }
 
@@ -113,7 +113,7 @@ fn a_corpus_that_is_valid_no_more_is_noticed() {
 fn nothing_is_found_where_nothing_is_wrong_and_a_seed_says_what_ran() {
     let ran = |seed| -> Ran {
         let budget = Budget { inputs: 20_000, ..budget(seed) };
-        target!("planted").within(&budget, |input| Outcome::of(&parse(input))).expect("no finding")
+        target!("planted").within(&budget, |input| Outcome::of(&parse(input))).expect("the fuzzer should find no failure")
     };
     let (first, second, other) = (ran(1), ran(1), ran(2));
     assert_eq!(first.inputs, 20_000);
@@ -122,9 +122,9 @@ fn nothing_is_found_where_nothing_is_wrong_and_a_seed_says_what_ran() {
     assert!(first.accepted > 100 && first.outcomes >= 5, "{first:?}");
 }
 
-/// The body of the test below.
+/// Helper that the next test runs in a child process.
 #[test]
-#[ignore = "it ends its process"]
+#[ignore = "aborts its process; run by another test"]
 fn takes_the_machines_memory() {
     target!("planted").run(|input| {
         let parsed = parse(input);
@@ -139,7 +139,7 @@ fn takes_the_machines_memory() {
 fn an_allocation_of_more_than_there_is_ends_the_process_and_its_input_is_traced() {
     let own = std::env::current_exe().unwrap();
     let mut command = Command::new(&own);
-    command.args(["--exact", "takes_the_machines_memory", "--ignored", "--nocapture"]);
+    command.args(["--exact", "allocates_more_than_the_machine_has", "--ignored", "--nocapture"]);
     let ended = command.env("HOMING_FUZZ_S", "20").env("HOMING_FUZZ_TRACE", "1").output().unwrap();
     let said = String::from_utf8_lossy(&ended.stderr);
     assert!(!ended.status.success() && said.contains("memory allocation of 1099511627776 bytes"), "{said}");

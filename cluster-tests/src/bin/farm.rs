@@ -1,4 +1,4 @@
-//! Compares ways to decide where jobs run, in virtual time: the real policy and the real gossip beside others.
+//! Compares job placement policies in virtual time: homing's real policy and gossip against baselines.
 //!
 //! `cargo run --release -p cluster-tests --bin farm -- --nodes 256 --load 0.7 --seeds 3 --policy all`
 #![forbid(unsafe_code)]
@@ -15,7 +15,7 @@ const USAGE: &str =
                 [--window SECONDS] [--gossip SECONDS] [--no-ties] [--no-burst] [--json] [--plot DIR]
        farm --gossip-ages N";
 
-/// What is printed as JSON.
+/// The output of `--json`.
 #[derive(Serialize)]
 struct Report {
     nodes: usize,
@@ -74,7 +74,7 @@ fn arguments(mut given: impl Iterator<Item = String>) -> Result<Arguments, Strin
             "--json" => arguments.json = true,
             "--plot" => arguments.plot = Some(value()?.into()),
             "--gossip-ages" => arguments.gossip_ages = Some(count(&flag, &value()?, 2, 1_000_000)?),
-            _ => return Err(format!("{flag} is no flag")),
+            _ => return Err(format!("unknown option {flag}")),
         }
     }
     let reference = Scenario::reference(arguments.scenario.nodes, 0.7, 1);
@@ -83,13 +83,13 @@ fn arguments(mut given: impl Iterator<Item = String>) -> Result<Arguments, Strin
 }
 
 fn number(flag: &str, text: &str, min: f64, max: f64) -> Result<f64, String> {
-    let number = text.parse().map_err(|_| format!("{flag} {text} is no number"))?;
-    if (min..=max).contains(&number) { Ok(number) } else { Err(format!("{flag} goes from {min} to {max}")) }
+    let number = text.parse().map_err(|_| format!("{flag}: {text} is not a number"))?;
+    if (min..=max).contains(&number) { Ok(number) } else { Err(format!("{flag} must be between {min} and {max}")) }
 }
 
 fn count(flag: &str, text: &str, min: usize, max: usize) -> Result<usize, String> {
-    let count = text.parse().map_err(|_| format!("{flag} {text} is no whole number"))?;
-    if (min..=max).contains(&count) { Ok(count) } else { Err(format!("{flag} goes from {min} to {max}")) }
+    let count = text.parse().map_err(|_| format!("{flag}: {text} is not an integer"))?;
+    if (min..=max).contains(&count) { Ok(count) } else { Err(format!("{flag} must be between {min} and {max}")) }
 }
 
 fn policies(names: &str) -> Result<Vec<Policy>, String> {
@@ -99,7 +99,7 @@ fn policies(names: &str) -> Result<Vec<Policy>, String> {
     let named = |name| {
         Policy::named(name).ok_or_else(|| {
             let all: Vec<_> = Policy::ALL.iter().map(|policy| policy.name()).collect();
-            format!("no policy {name}; there are {}", all.join(", "))
+            format!("unknown policy {name}; the policies are {}", all.join(", "))
         })
     };
     names.split(',').map(named).collect()
@@ -129,7 +129,7 @@ fn report(arguments: &Arguments) -> ExitCode {
     if let Some(folder) = &arguments.plot
         && let Err(error) = plot::write(&summaries, folder)
     {
-        eprintln!("farm: cannot write the pictures to {}: {error}", folder.display());
+        eprintln!("farm: cannot write the plots to {}: {error}", folder.display());
         return ExitCode::FAILURE;
     }
     if arguments.json {

@@ -1,4 +1,5 @@
-//! The `homing` command as the lab runs it: cargo builds a package's programs for that package's own tests only.
+//! The `homing` binary for the lab. It is duplicated here because cargo builds a package's binaries only for that
+//! package's own tests.
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {

@@ -1,4 +1,5 @@
-//! Both ends of the way into an emulated machine: `serve PORT` there, `call ADDRESS:PORT UID PROGRAM [ARG...]` here.
+//! Remote shell for emulated machines: `serve PORT` runs inside one, `call ADDRESS:PORT UID PROGRAM [ARG...]` on the
+//! host.
 #![forbid(unsafe_code)]
 
 use std::io;

@@ -1,8 +1,8 @@
-//! Writes numbered records to a file, to a pipe (its standard output) and to a TCP connection with itself, then reads
-//! file and connection back: none missing, none double, none out of order.
+//! Writes numbered records to a file, a pipe (standard output) and a TCP connection to itself. It then reads the file
+//! and the connection back and checks that no record is missing, duplicated or out of order.
 //!
-//! usage: `ledger FILE [RECORDS [ENOUGH]]`; FILE must not exist, and is removed when all was right. It ends earlier once
-//! there is a file ENOUGH.
+//! usage: `ledger FILE [RECORDS [ENOUGH]]`. FILE must not exist, and is removed on success. The program stops early
+//! once the file ENOUGH exists.
 #![forbid(unsafe_code)]
 
 use std::fs::{self, OpenOptions};
@@ -53,32 +53,32 @@ fn keep(file: &str, records: u64, enough: Option<&Path>) -> io::Result<()> {
     let kept = count("file", BufReader::new(fs::File::open(file)?))?;
     for (place, found) in [("connection", sent), ("file", kept)] {
         if found != written {
-            return Err(io::Error::other(format!("{place}: {found} records where {written} were written")));
+            return Err(io::Error::other(format!("{place}: read {found} records, but {written} were written")));
         }
     }
     println!("end {written}");
     fs::remove_file(file)
 }
 
-/// How many records there are, if each is right and in its place.
+/// Verifies the content and order of the records and returns their number.
 fn count(place: &str, lines: impl BufRead) -> io::Result<u64> {
     let mut last = 0;
     for line in lines.lines() {
         let (line, expected) = (line?, record(last + 1));
         if expected.strip_suffix('\n') != Some(&line) {
-            return Err(io::Error::other(format!("{place}: {line:?} where {expected:?} was expected")));
+            return Err(io::Error::other(format!("{place}: read {line:?}, expected {expected:?}")));
         }
         last += 1;
     }
     Ok(last)
 }
 
-/// Of varying length, so that records do not meet page or buffer boundaries regularly.
+/// Builds a record. Lengths vary so that records do not line up with page or buffer boundaries.
 fn record(number: u64) -> String {
     format!("record {number} {}\n", "x".repeat(usize::try_from(number % 37).unwrap_or_default()))
 }
 
-/// Records between two looks for the file that ends it.
+/// Number of records between two checks for the stop file.
 const LOOK_EVERY: u64 = 50;
 
 const INTERVAL: Duration = Duration::from_millis(1);

@@ -1,6 +1,6 @@
 //! Fills pages from a seed, verifies every byte of all of them on each pass, and rewrites some in between.
 //!
-//! usage: `memhash [MEBIBYTES [PASSES]]`; ends with status 1 at the first wrong byte, naming its page.
+//! usage: `memhash [MEBIBYTES [PASSES]]`; exits with status 1 at the first wrong byte and prints its page number.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// One page's words, and how often they were written, which is part of their seed.
+/// The contents of one page and its rewrite count, which is part of the seed.
 struct Page {
     generation: u64,
     words: Box<[u64; WORDS]>,
@@ -47,7 +47,7 @@ impl Page {
         *self.words = content(number, self.generation);
     }
 
-    /// The page's hash if every word is what its seed says.
+    /// Returns the page's hash, or `None` if any word differs from what its seed generates.
     fn verify(&self, number: usize) -> Option<u64> {
         let expected = content(number, self.generation);
         (*self.words == expected).then(|| self.words.iter().fold(0, |hash, word| mix(hash ^ word)))

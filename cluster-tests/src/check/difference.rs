@@ -1,20 +1,20 @@
-//! Where two outputs differ first.
+//! Finds the first difference between two outputs.
 
 use std::fmt;
 
-/// The first difference of two outputs that should be the same.
+/// The first difference between two outputs that should be identical.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
     /// Offset of the first differing byte.
     pub offset: usize,
-    /// What the first output has from there on, at most 80 bytes.
+    /// Excerpt of the first output from `offset`, at most 80 bytes.
     pub first: Vec<u8>,
-    /// What the second output has there.
+    /// Excerpt of the second output from `offset`.
     pub second: Vec<u8>,
 }
 
 impl Difference {
-    /// None if both are the same to the last byte.
+    /// Returns the first difference, or `None` if the outputs are identical.
     #[must_use]
     pub fn between(first: &[u8], second: &[u8]) -> Option<Difference> {
         if first == second {
@@ -29,7 +29,7 @@ impl Difference {
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (first, second) = (self.first.escape_ascii(), self.second.escape_ascii());
-        write!(f, "from byte {} on \"{second}\" instead of \"{first}\"", self.offset)
+        write!(f, "at byte {}: got \"{second}\", expected \"{first}\"", self.offset)
     }
 }
 
@@ -48,8 +48,8 @@ mod tests {
     fn the_first_difference_is_named() {
         check("", "", None);
         check("a\n", "a\n", None);
-        check("one\ntwo\n", "one\nto\n", Some(r#"from byte 5 on "o\n" instead of "wo\n""#));
-        check("lost", "lo", Some(r#"from byte 2 on "" instead of "st""#));
-        check("", "more", Some(r#"from byte 0 on "more" instead of """#));
+        check("one\ntwo\n", "one\nto\n", Some(r#"at byte 5: got "o\n", expected "wo\n""#));
+        check("lost", "lo", Some(r#"at byte 2: got "", expected "st""#));
+        check("", "more", Some(r#"at byte 0: got "more", expected """#));
     }
 }

@@ -1,4 +1,4 @@
-//! The moves of a program while it works.
+//! Migrates a running program along a route and records what happened.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -7,41 +7,41 @@ use crate::lab::{Lab, Part, Stay, Ticks};
 
 use super::{CheckError, Scenario, Served};
 
-/// Where a program is moved.
+/// The target of one migration on a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// To node `n<number>`, which is not its home.
+    /// Node `n<number>`, which is not the program's home.
     Node(usize),
-    /// Home, to `n1`.
+    /// The home node, `n1`.
     Home,
 }
 
-/// What a program's moves came to.
+/// Record of a program's migrations during a scenario.
 #[derive(Clone, Debug)]
 pub struct Journey {
-    /// How long the program took when it was left alone.
+    /// Duration of the native run, without migrations.
     pub native_time: Duration,
-    /// Moves that were completed before the program ended.
+    /// Number of migrations completed before the program exited.
     pub moves: usize,
-    /// What `homing move` said of each, after the time since the program's start.
+    /// For each migration, the time since the program started and the output of `homing move`.
     pub diary: Vec<(Duration, String)>,
-    /// The proof of each stay away.
+    /// For each stay on a guest, the evidence that the program ran there.
     pub stays: Vec<Stay>,
-    /// CPU time at guests, as far as sampled.
+    /// Sampled CPU time on guests.
     pub away_ticks: Ticks,
-    /// CPU time at home, of the shadow too, as far as sampled.
+    /// Sampled CPU time at home, including that of the deputy.
     pub home_ticks: Ticks,
-    /// What the clients were served, if there are any.
+    /// Statistics of each client, if the scenario has any.
     pub served: Vec<Served>,
     at: Stop,
     part: Part,
-    /// Of the stay that is not over, if it is one away.
+    /// CPU time of the current stay, if that is on a guest.
     here_ticks: Ticks,
     started: Instant,
 }
 
 impl Journey {
-    /// Of `part`, which is at home and not moved yet.
+    /// Creates an empty log for `process`, which is at home and has not migrated yet.
     pub(super) fn new(part: Part) -> Journey {
         Journey {
             native_time: Duration::ZERO,
@@ -58,7 +58,7 @@ impl Journey {
         }
     }
 
-    /// Moves it along the route until that or it ends.
+    /// Migrates the program along the route until the route is finished or the program exits.
     pub(super) fn take(&mut self, lab: &Lab, scenario: &Scenario) -> Result<(), CheckError> {
         let part = self.part;
         let stops = scenario.route.iter().cycle().take(scenario.route.len().saturating_mul(scenario.rounds));
@@ -72,7 +72,7 @@ impl Journey {
             if let Stop::Node(number) = stop {
                 match Stay::prove(part.outer_pid, lab.node(number), scenario.work, scenario.patience) {
                     Ok(stay) => self.stays.push(stay),
-                    // A body that has just ended proves nothing and is no failure.
+                    // A body that has just exited cannot be verified, which is not a failure.
                     Err(_) if part.has_ended() => break,
                     Err(error) => return Err(error.into()),
                 }
@@ -82,7 +82,7 @@ impl Journey {
         Ok(())
     }
 
-    /// Lets the program work while `condition` holds, or until it ends.
+    /// Samples the program's CPU time while `condition` holds, or until the program exits.
     pub(super) fn stay_while(&mut self, condition: impl Fn() -> bool) {
         while !self.part.has_ended() && condition() {
             self.sample();
@@ -90,7 +90,7 @@ impl Journey {
         }
     }
 
-    /// The part of the sampled CPU time that was spent away, from 0 to 1.
+    /// Returns the fraction of the sampled CPU time that was spent away, from 0 to 1.
     #[must_use]
     #[allow(clippy::cast_precision_loss, reason = "ticks of a test are far below 2^52")]
     pub fn away_share(&self) -> f64 {
@@ -100,14 +100,14 @@ impl Journey {
         }
     }
 
-    /// False if the program ended before the move was done.
+    /// Migrates the program once. Returns false if it exited before the migration finished.
     fn go(&mut self, lab: &Lab, stop: Stop) -> Result<bool, CheckError> {
         let to = match stop {
             Stop::Node(number) => lab.node(number).name(),
             Stop::Home => "home",
         };
         let mut moving = lab.node(1).start_homing(&["move", &self.part.pid.to_string(), to])?;
-        // It works on while it is being moved.
+        // The program keeps running during the migration, so keep sampling.
         while !moving.has_ended()? {
             self.sample();
             thread::sleep(SAMPLE_INTERVAL);
@@ -127,12 +127,12 @@ impl Journey {
         Ok(true)
     }
 
-    /// The family has left where it was: what it used there is final.
+    /// Adds the current stay's CPU time to the total, after the family has left the node.
     pub(super) fn leave(&mut self) {
         self.away_ticks = self.away_ticks + std::mem::take(&mut self.here_ticks);
     }
 
-    /// What has ended cannot be asked any more; the last sample then stands.
+    /// Samples the CPU times. A process that has exited cannot be sampled, so its last sample is kept.
     fn sample(&mut self) {
         self.home_ticks = later(self.home_ticks, self.part.ticks());
         if let (Stop::Node(_), Some(stay)) = (self.at, self.stays.last()) {
@@ -141,12 +141,12 @@ impl Journey {
     }
 }
 
-/// The later of two readings of one count: what has ended between them has taken its time with it.
+/// Returns the larger of two readings of a counter. The counter drops when a process exits between readings.
 fn later(one: Ticks, other: Ticks) -> Ticks {
     if one.all() < other.all() { other } else { one }
 }
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// For the output of a command that has ended.
+/// Timeout for collecting the output of `homing move` after it has exited.
 const MOVE_PATIENCE: Duration = Duration::from_secs(20);

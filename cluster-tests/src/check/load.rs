@@ -1,4 +1,4 @@
-//! Clients that talk to a program from outside of the cluster while it is moved.
+//! Clients outside the cluster that send requests to a server program while it migrates.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::Arc;
@@ -10,64 +10,63 @@ use crate::lab::{LabNode, Program, Running, User};
 
 use super::CheckError;
 
-/// Clients of a program that serves, and how it is told to end.
+/// The clients of a server program, and how to shut the program down.
 ///
-/// The clients check all that they are told; what the program serves is therefore compared by them, and its own
-/// output and exit code as for any other program.
+/// The clients verify every response. The program's own output and exit code are compared as for any other program.
 #[derive(Clone, Debug)]
 pub struct Load {
     /// The TCP port that the program listens on.
     pub port: u16,
-    /// Each one talks from a thread of its own.
+    /// The clients, each of which runs on its own thread.
     pub clients: Vec<Client>,
-    /// How long they talk at least.
+    /// Minimum time for which the clients send requests.
     pub time: Duration,
-    /// The signal, as `kill` calls it, after which the program ends in an orderly way.
+    /// Name of the signal, as `kill -s` takes it, that shuts the program down cleanly.
     pub end: &'static str,
-    /// What must be true at home when all is over: how the program tells what it has been asked for.
+    /// Final check on the home node, such as comparing the program's own request log with the clients' statistics.
     pub after: fn(&LabNode, &[Served]) -> Result<(), String>,
 }
 
-/// Talks to the program until [`Talk::goes_on`] says that it is enough; an error is what was not as it must be.
+/// A client: sends requests while [`ClientSession::should_continue`] is true. An error describes a wrong response.
 pub type Client = fn(&mut Talk) -> Result<(), String>;
 
-/// What one client was served.
+/// Statistics of one client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Served {
-    /// Requests that were answered.
+    /// Number of requests that got a response.
     pub requests: u64,
-    /// The longest that it waited for an answer.
+    /// Longest wait for a response.
     pub longest_wait: Duration,
 }
 
-/// One client's side of a load.
+/// The state of one running client.
 #[derive(Debug)]
 pub struct Talk {
-    /// Where the program listens.
+    /// Address that the program listens on.
     pub server: SocketAddr,
-    /// The client's number among all, from 0.
+    /// Index of the client, from 0.
     pub number: usize,
     served: Served,
     over: Arc<AtomicBool>,
 }
 
 impl Talk {
-    /// False when it is enough.
+    /// Returns false once the client should stop.
     #[must_use]
     pub fn goes_on(&self) -> bool {
         !self.over.load(Ordering::Relaxed)
     }
 
-    /// How many requests have been answered: the number of the next one.
+    /// Returns the number of completed requests, which is also the number of the next one.
     #[must_use]
     pub fn requests(&self) -> u64 {
         self.served.requests
     }
 
-    /// Makes one request by `ask`, and counts it when it is answered.
+    /// Makes one request by calling `request`, and records it if it succeeds.
     ///
     /// # Errors
-    /// What `ask` says, with the number of the request.
+    /// Returns the error of the closure, prefixed with the client and request numbers.
     pub fn ask<T>(&mut self, ask: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
         let asked = Instant::now();
         let answer = ask().map_err(|reason| {
@@ -79,7 +78,7 @@ impl Talk {
     }
 }
 
-/// A load that is under way.
+/// The running client threads of a [`Load`].
 pub(super) struct UnderLoad {
     clients: Vec<JoinHandle<Result<Served, String>>>,
     over: Arc<AtomicBool>,
@@ -87,13 +86,13 @@ pub(super) struct UnderLoad {
 }
 
 impl UnderLoad {
-    /// Waits until the program listens, and starts to talk to it.
+    /// Waits until the program listens, then starts the clients.
     pub(super) fn start(load: &Load, at: Ipv4Addr, patience: Duration) -> Result<UnderLoad, CheckError> {
         let server = SocketAddr::from((at, load.port));
         let deadline = Instant::now() + patience;
         while let Err(error) = TcpStream::connect_timeout(&server, patience) {
             if Instant::now() > deadline {
-                return Err(CheckError::Load(format!("nobody listens at {server}: {error}")));
+                return Err(CheckError::Load(format!("nothing is listening at {server}: {error}")));
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -106,12 +105,12 @@ impl UnderLoad {
         Ok(UnderLoad { clients: clients.collect(), over, until: Instant::now() + load.time })
     }
 
-    /// True when the clients have talked long enough, or one of them has failed.
+    /// Returns whether the clients have run long enough or one of them has failed.
     pub(super) fn is_enough(&self) -> bool {
         Instant::now() >= self.until || self.clients.iter().any(JoinHandle::is_finished)
     }
 
-    /// Lets the clients finish, and then tells the program to end.
+    /// Stops and joins the clients, then signals the program to exit.
     pub(super) fn end(
         self,
         load: &Load,
@@ -127,7 +126,7 @@ impl UnderLoad {
         let kill = home.exec(&Program::new("sh").args(&kill).user(User::Root))?;
         match kill.finish(PATIENCE)?.code {
             0 => Ok(served),
-            _ => Err(CheckError::Load("the program ended before it was told to".into())),
+            _ => Err(CheckError::Load("the program exited before it was sent the stop signal".into())),
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Scenarios: a program that is moved while it works does what it does natively.
+//! Checks that a program that is migrated while it runs behaves as it does natively.
 //!
-//! [`check`] runs the program at its home twice, once left alone and once moved along a route, and compares.
+//! [`check`] runs the program twice from its home, once natively and once migrated along a route, and compares the
+//! runs.
 
 mod difference;
 mod journey;
@@ -18,39 +19,39 @@ use load::UnderLoad;
 pub use load::{Client, Load, Served, Talk};
 pub use record::{Deviation, Record};
 
-/// A program with all that it is given, and where it is moved.
+/// A program with its inputs and its migration route.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    /// What is run at `n1`.
+    /// The program to run on `n1`.
     pub program: Program,
-    /// Its standard input.
+    /// The program's standard input.
     pub input: Vec<u8>,
-    /// Over which time the input is spread.
+    /// Time over which the input is fed to the program.
     pub input_time: Duration,
-    /// Files of `n1` that are written anew before each run: path and content.
+    /// Files to write on `n1` before each run, as path and content.
     pub files: Vec<(String, Vec<u8>)>,
-    /// Files of `n1` that the program writes: compared as its output is.
+    /// Files that the program writes on `n1`, which are compared like its output.
     pub results: Vec<String>,
-    /// The name of the child that is moved; without one, the program itself.
+    /// Name of the child process to migrate; `None` migrates the program itself.
     pub part: Option<String>,
-    /// Who talks to it from outside of the cluster.
+    /// Clients that send requests to the program from outside the cluster.
     pub load: Option<Load>,
-    /// Where it goes, in turn; repeated `rounds` times.
+    /// The migration targets in order; repeated `rounds` times.
     pub route: Vec<Stop>,
-    /// How often the route is taken, unless the program ends before.
+    /// Number of times to follow the route, unless the program exits first.
     pub rounds: usize,
-    /// How long it is left at each guest.
+    /// Time that the program spends on each guest.
     pub dwell: Duration,
-    /// How long it is left at home before each move.
+    /// Time that the program spends at home before each migration.
     pub dwell_home: Duration,
-    /// Whether it computes all the time, which decides how a stay is proved.
+    /// Whether the program computes continuously, which determines how a stay on a guest is verified.
     pub work: Work,
-    /// After which time a run has failed.
+    /// Time after which a run counts as failed.
     pub patience: Duration,
 }
 
 impl Scenario {
-    /// A scenario without input, files and moves.
+    /// Creates a scenario without input, files or migrations.
     #[must_use]
     pub fn new(program: Program) -> Scenario {
         Scenario {
@@ -70,7 +71,7 @@ impl Scenario {
         }
     }
 
-    /// Moves it along `route`, `rounds` times.
+    /// Sets the route and the number of times to follow it.
     #[must_use]
     pub fn along(mut self, route: &[Stop], rounds: usize) -> Scenario {
         self.route = route.to_vec();
@@ -79,23 +80,23 @@ impl Scenario {
     }
 }
 
-/// What a scenario must show beyond the output and status of the native run.
+/// Requirements on a scenario besides matching the output of the native run.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Expect {
-    /// The program's exit code, native and moved.
+    /// Exit code of the program in both runs.
     pub code: i32,
-    /// How long it works natively.
+    /// Minimum duration of the native run.
     pub native_time_min: Duration,
-    /// Moves completed before the program ended.
+    /// Minimum number of migrations completed before the program exits.
     pub moves_min: usize,
-    /// Part of its CPU time, as sampled before each move, that was spent away; 0 to 1.
+    /// Minimum fraction of the sampled CPU time that is spent away, from 0 to 1.
     pub away_share_min: f64,
 }
 
-/// Runs `scenario` natively and moved, and compares both with each other and with `expect`.
+/// Runs `scenario` natively and with migrations, and compares the runs with each other and with `expect`.
 ///
 /// # Errors
-/// [`CheckError`]: the first thing that was not as it must be.
+/// Returns a [`CheckError`] for the first check that fails.
 pub fn check(lab: &Lab, scenario: &Scenario, expect: Expect) -> Result<Journey, CheckError> {
     let home = lab.node(1);
     let began = Instant::now();
@@ -133,31 +134,31 @@ pub fn check(lab: &Lab, scenario: &Scenario, expect: Expect) -> Result<Journey, 
 
 /// How a scenario failed.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "each text says it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum CheckError {
-    #[error("the lab failed")]
+    #[error("lab operation failed")]
     Lab(#[from] LabError),
-    #[error("the {run} run ended with {code}, not {expected}; its errors: {errors}; its last output: {last}")]
+    #[error("the {run} run exited with {code}, expected {expected}; stderr: {errors}; last line of output: {last}")]
     Code { run: &'static str, code: i32, expected: i32, errors: String, last: String },
     #[error(
-        "the moved run, which ended with {code}, wrote something else than the native run: {difference}; its errors: {errors}"
+        "the output of the migrated run (exit code {code}) differs from the native run: {difference}; stderr: {errors}"
     )]
     Output { code: i32, difference: Difference, errors: String },
-    #[error("the moved run's {path} differs from the native run's: {difference}")]
+    #[error("{path} differs between the migrated run and the native run: {difference}")]
     Result { path: String, difference: Difference },
     #[error("move {number} to {to} failed with exit code {code}: {reason}")]
     Move { number: usize, to: String, code: i32, reason: String },
-    #[error("a client was not served as it must be: {0}")]
+    #[error("client check failed: {0}")]
     Load(String),
-    #[error("the native run took {time:?} only, not {expected:?}")]
+    #[error("the native run took only {time:?}, expected at least {expected:?}")]
     TooShort { time: Duration, expected: Duration },
-    #[error("only {moves} moves were completed before the program ended, not {expected}")]
+    #[error("only {moves} moves were completed before the program exited, expected at least {expected}")]
     TooFewMoves { moves: usize, expected: usize },
-    #[error("only {share:.2} of the CPU time was spent away, not {expected:.2}")]
+    #[error("only {share:.2} of the CPU time was spent away, expected at least {expected:.2}")]
     TooMuchAtHome { share: f64, expected: f64 },
 }
 
-/// Runs the program to its end, and along its route meanwhile if it is to be moved.
+/// Runs the program until it exits, migrating it along its route if `moved` is set.
 fn run(lab: &Lab, scenario: &Scenario, moved: bool) -> Result<(Finished, Journey), CheckError> {
     let home = lab.node(1);
     let running = start(home, scenario)?;
@@ -177,7 +178,7 @@ fn run(lab: &Lab, scenario: &Scenario, moved: bool) -> Result<(Finished, Journey
         None => None,
     };
     taken?;
-    // The rest of the program's time counts where it is spent.
+    // Keep sampling until the program exits, so that its remaining CPU time counts for the node where it runs.
     let deadline = Instant::now() + scenario.patience;
     journey.stay_while(|| Instant::now() < deadline);
     journey.leave();

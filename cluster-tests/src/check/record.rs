@@ -1,25 +1,25 @@
-//! What generated programs have written down of each of their calls, and whether two runs wrote the same.
+//! Parses the system call logs of generated test programs and compares two runs.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The lines of one run by who has written them: a program's seed, its actor, and the number of the line.
+/// The log lines of one run, keyed by program seed, actor and line number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record(BTreeMap<[u32; 3], String>);
 
-/// Where an actor first did what it does not do natively.
+/// The first point at which an actor behaved differently from the native run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deviation {
-    /// The program.
+    /// Seed of the generated program.
     pub seed: u32,
-    /// What the actor did natively.
+    /// The actor's log line in the native run.
     pub native: String,
-    /// What it did in the other run; nothing if it did not come so far.
+    /// The actor's log line in the other run; `None` if it did not get that far.
     pub other: Option<String>,
 }
 
 impl Record {
-    /// Reads lines of the form `SEED.ACTOR.LINE text`; others belong to the one before.
+    /// Parses lines of the form `SEED.ACTOR.LINE text`; any other line continues the previous one.
     #[must_use]
     pub fn parse(text: &str) -> Record {
         let mut lines = BTreeMap::new();
@@ -37,24 +37,24 @@ impl Record {
         Record(lines)
     }
 
-    /// How many lines there are.
+    /// Returns the number of lines.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no lines.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Keeps only the lines that the other run has, too: what differs between native runs says nothing.
+    /// Keeps only the lines that `other` has too, since lines that vary between native runs cannot be compared.
     pub fn keep_common(&mut self, other: &Record) {
         self.0.retain(|place, said| other.0.get(place) == Some(said));
     }
 
-    /// Where another run did something else, once for each actor: what follows may only be its consequence.
+    /// Returns each actor's first deviation in `other`; later ones may be mere consequences of it.
     #[must_use]
     pub fn deviations(&self, other: &Record) -> Vec<Deviation> {
         let mut found = Vec::new();

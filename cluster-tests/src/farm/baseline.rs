@@ -1,35 +1,35 @@
-//! The measures of other schedulers, as their papers have them, for nodes of several processors that are not alike.
+//! Cost functions of other schedulers as published, adapted to heterogeneous multi-core nodes.
 
 use policy::balance::NodeLoad;
 
 use super::world::World;
 
-/// What a job costs at a node.
+/// A function for the cost of running a job on a node.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Measure {
-    /// Jobs for each processor, by its speed.
+    /// Jobs per core, divided by the node's speed.
     Load,
     /// Opportunity cost: `N^(load/L) + N^(memory used)`, where N is the number of nodes and L the smallest power of two
-    /// that no load exceeds; a job costs what it adds.
+    /// that no load exceeds. The cost of a job is the amount by which it increases this.
     Opportunity {
-        /// N.
+        /// N, the number of nodes.
         nodes: f64,
-        /// L.
+        /// L, the load scale.
         scale: f64,
     },
 }
 
 impl Measure {
-    /// Opportunity cost in this cluster as it is now.
+    /// Returns the opportunity cost model for the cluster's current state.
     pub(super) fn opportunity(world: &World<'_>) -> Measure {
         let loads = world.machines.iter().map(|machine| per_speed(&machine.measured()));
         let scale = loads.fold(1.0, f64::max).log2().ceil().exp2();
-        #[expect(clippy::cast_precision_loss, reason = "a small number")]
+        #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
         let nodes = world.machines.len() as f64;
         Measure::Opportunity { nodes, scale }
     }
 
-    /// What a job of so much memory costs at a node where it is not.
+    /// Returns the cost of adding a job with `mem_mib` of memory to `node`.
     #[must_use]
     pub fn cost(self, node: &NodeLoad, mem_mib: f64) -> f64 {
         let after = node.with(1.0, mem_mib);
@@ -44,14 +44,14 @@ impl Measure {
     }
 }
 
-/// Whether a target that turns out to cost `truth` takes a job that its home believed to cost `claimed` there.
+/// Returns whether a target accepts a job that actually costs `actual` there, when its home estimated `claimed`.
 #[must_use]
 pub fn acceptable(truth: f64, claimed: f64, at_home: f64) -> bool {
     truth <= 0.97 * at_home || truth <= 1.2 * claimed
 }
 
-/// Whether a process of this age moves by the rule of Harchol-Balter and Downey: it is expected to live as long again,
-/// and gains more by it than the move costs. Lengths are jobs for each processor.
+/// Returns whether a process of this age should migrate by the rule of Harchol-Balter and Downey: it is expected to
+/// live as long again, and must gain more in that time than the migration costs. Queue lengths are jobs per core.
 #[must_use]
 pub fn old_enough(age_s: f64, cost_s: f64, here: &NodeLoad, there: &NodeLoad) -> bool {
     let length = |node: &NodeLoad| (node.demand() / node.cores()).max(1.0) / node.speed();
@@ -59,7 +59,7 @@ pub fn old_enough(age_s: f64, cost_s: f64, here: &NodeLoad, there: &NodeLoad) ->
     shorter > 0.0 && age_s > cost_s / shorter
 }
 
-/// Jobs for each processor of speed 1.
+/// Returns the jobs per core, normalized to speed 1.
 fn per_speed(node: &NodeLoad) -> f64 {
     node.demand() / (node.cores() * node.speed())
 }

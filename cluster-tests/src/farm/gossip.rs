@@ -1,4 +1,5 @@
-//! The real gossip alone among very many nodes: how old is what a node decides by, and what does it cost?
+//! Simulates only the real gossip protocol on very many nodes, to measure the staleness of load entries and the
+//! traffic.
 
 use policy::balance::{NodeNumber, Random};
 use policy::gossip::{Action, Event, Gossip, LoadEntry, Settings};
@@ -6,22 +7,23 @@ use policy::gossip::{Action, Event, Gossip, LoadEntry, Settings};
 use super::outcome::{mean, quantile};
 use super::world::node_number;
 
-/// What was seen.
+/// Measured entry ages and traffic.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Ages {
     /// Mean age of the freshest 32 entries of a node, in intervals.
     pub mean: f64,
-    /// 99 % of them are no older, in intervals.
+    /// 99th percentile of the age of those entries, in intervals.
     pub p99: f64,
-    /// The mean age of all that nodes keep, in intervals.
+    /// Mean age of all entries in the nodes' tables, in intervals.
     pub mean_of_all: f64,
-    /// Bytes that a node sends each interval.
+    /// Mean bytes that a node sends per interval.
     pub bytes_sent: f64,
-    /// Bytes that the node that got most got each interval.
+    /// Bytes per interval received by the node that received the most.
     pub bytes_received_max: f64,
 }
 
-/// Lets `nodes` talk for so many intervals, of whose messages this part gets lost, and looks at the tables at the end.
+/// Runs gossip among `nodes` nodes for `intervals` intervals with the given message loss rate, then inspects the
+/// tables.
 #[must_use]
 pub fn ages(nodes: usize, intervals: u32, lost: f64, seed: u64) -> Ages {
     let mut random = Random::new(seed);
@@ -31,7 +33,7 @@ pub fn ages(nodes: usize, intervals: u32, lost: f64, seed: u64) -> Ages {
     let mut all: Vec<Gossip> = members.iter().map(new).collect();
     let own = LoadEntry { cores_x64: 256, speed_permille: 1000, mem_total_mib: 1024, ..LoadEntry::default() };
     let (mut sent, mut received) = (0_usize, vec![0_usize; nodes]);
-    // Times in steps: nodes whose rounds are due in one step talk in an order of chance, as they would.
+    // Time advances in steps. Nodes whose rounds fall into the same step gossip in arbitrary order, as real ones would.
     let step = settings.interval / STEPS;
     let mut due: Vec<Vec<usize>> = vec![(0..nodes).collect()];
     let steps = intervals * STEPS;
@@ -66,9 +68,9 @@ pub fn ages(nodes: usize, intervals: u32, lost: f64, seed: u64) -> Ages {
         .flat_map(|node| node.table().freshest(now, usize::MAX))
         .map(|entry| age(&entry))
         .collect();
-    #[expect(clippy::cast_precision_loss, reason = "a mean of many")]
+    #[expect(clippy::cast_precision_loss, reason = "the value only feeds a mean")]
     let bytes = |bytes: usize| bytes as f64 / f64::from(intervals);
-    #[expect(clippy::cast_precision_loss, reason = "a small number")]
+    #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
     let count = nodes as f64;
     Ages {
         mean: mean(&freshest),
@@ -79,8 +81,8 @@ pub fn ages(nodes: usize, intervals: u32, lost: f64, seed: u64) -> Ages {
     }
 }
 
-/// Nodes whose tables are looked at.
+/// Number of nodes whose tables are sampled.
 const NODES_LOOKED_AT: usize = 512;
 
-/// Steps of an interval.
+/// Simulation steps per gossip interval.
 const STEPS: u32 = 100;

@@ -1,12 +1,12 @@
-//! One shared machine of all processors: everybody gets the same share, on the fastest processors that are free, and
-//! moving costs nothing. No memory, no calls, no messages.
+//! The ideal baseline: one machine with all CPUs of the cluster. Jobs share the fastest CPUs equally and migration is
+//! free. Memory, system calls and messages are not modelled.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use super::workload::Workload;
 
-/// When each job would end there, in seconds.
+/// Returns the time at which each job would finish on the ideal machine, in seconds.
 #[must_use]
 pub fn finishes_s(workload: &Workload) -> Vec<f64> {
     let mut speeds: Vec<f64> =
@@ -16,10 +16,10 @@ pub fn finishes_s(workload: &Workload) -> Vec<f64> {
     for speed in speeds {
         sums.push(sums[sums.len() - 1] + speed);
     }
-    #[expect(clippy::cast_precision_loss, reason = "a small number")]
+    #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
     let rate = |jobs: usize| sums[jobs.min(sums.len() - 1)] / jobs as f64;
     let mut finishes = vec![0.0; workload.jobs.len()];
-    // All get the same, so they end in the order of what they had to get.
+    // All jobs get equal service, so they finish in the order of the cumulative service at which they are done.
     let mut running: BinaryHeap<Reverse<(Work, usize)>> = BinaryHeap::new();
     let (mut now_s, mut given_s) = (0.0, 0.0);
     let mut arrivals = workload.jobs.iter().enumerate().peekable();
@@ -44,7 +44,7 @@ pub fn finishes_s(workload: &Workload) -> Vec<f64> {
                     finishes[number] = now_s;
                 }
             }
-            (Some(_), None) => unreachable!("an arrival comes before no finish"),
+            (Some(_), None) => unreachable!("an arrival without a pending finish is handled above"),
         }
     }
 }
@@ -84,7 +84,8 @@ mod tests {
         };
         let nodes = vec![node(1.0), node(2.0)];
         let workload = Workload { nodes, jobs: vec![job(0.0, 5.0), job(1.0, 1.5)] };
-        // Alone at speed 2 for 1 s, then both at 1.5 until the second ends, then at 2 again.
+        // The first job runs alone at speed 2 for 1 s, then both run at 1.5 until the second finishes, then the first
+        // at 2.
         assert_eq!(finishes_s(&workload), [2.75, 2.0]);
     }
 }

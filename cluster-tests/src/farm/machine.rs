@@ -1,4 +1,4 @@
-//! One simulated node and one simulated job.
+//! The state of a simulated node and of a simulated job.
 
 use policy::balance::brake::Brake;
 use policy::balance::desk::Desk;
@@ -9,91 +9,91 @@ use policy::gossip::Gossip;
 
 use super::workload::NodeSpec;
 
-/// Where a job is in its life.
+/// Lifecycle stage of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Not submitted.
+    /// Not submitted yet.
     Pending,
-    /// On its way to where it starts.
+    /// Being sent to the node where it will start.
     Starting,
-    /// Runs.
+    /// Running on its node.
     Running,
-    /// Runs while its memory is sent to this node.
+    /// Running while its memory is pre-copied to the given node.
     Copying(usize),
-    /// Stands still on its way to this node.
+    /// Frozen for the final transfer to the given node.
     Frozen(usize),
-    /// Has ended.
+    /// Finished.
     Done,
 }
 
-/// A job.
+/// A simulated job.
 #[derive(Clone, Debug)]
 pub struct Job {
-    /// Its stage.
+    /// Lifecycle stage.
     pub stage: Stage,
-    /// Where it runs or will start.
+    /// The node where the job runs or will start.
     pub node: usize,
-    /// CPU-seconds that it needs yet.
+    /// CPU seconds that the job still needs.
     pub remaining_s: f64,
-    /// CPU-seconds that it has used.
+    /// CPU seconds that the job has used.
     pub age_s: f64,
-    /// Seconds that a CPU-second takes it, with its waits.
+    /// Wall-clock seconds per CPU second, including waits.
     pub slowdown: f64,
-    /// Its peer, while that runs.
+    /// The job that this one communicates with, while that one runs.
     pub peers: Vec<Peer>,
-    /// Where it has been.
+    /// Migration history.
     pub journey: Journey,
-    /// Why it is on its way.
+    /// Reason for the current migration.
     pub cause: Cause,
-    /// When it last moved, in seconds.
+    /// Time of the last migration, in seconds.
     pub moved_s: Option<f64>,
-    /// When it ended, in seconds.
+    /// Time at which the job finished, in seconds.
     pub finished_s: f64,
 }
 
-/// A node.
+/// A simulated node.
 #[derive(Clone, Debug)]
 pub struct Machine {
-    /// Its capacity.
+    /// Capacity of the node.
     pub spec: NodeSpec,
-    /// Its capacity as the policy sees it.
+    /// Capacity of the node in the policy's representation.
     pub base: NodeLoad,
-    /// Who runs here.
+    /// The jobs that run on this node.
     pub jobs: Vec<usize>,
-    /// Up to when the work is accounted for, in seconds.
+    /// Time up to which the jobs' progress has been accounted for, in seconds.
     pub accounted_s: f64,
-    /// Memory of those who run here, in MiB.
+    /// Memory of the jobs that run on this node, in MiB.
     pub mem_mib: f64,
-    /// Memory of those who are being copied here, in MiB.
+    /// Memory of the jobs that are being copied to this node, in MiB.
     pub landing_mib: f64,
-    /// Makes events of earlier states void.
+    /// Incremented to invalidate events that were scheduled for an earlier state.
     pub version: u64,
-    /// Moves that leave here.
+    /// Number of outgoing migrations in progress.
     pub leaving: usize,
-    /// Time for which more memory was used than there is, in seconds.
+    /// Total time for which memory was overcommitted, in seconds.
     pub overcommit_s: f64,
-    /// What it promised.
+    /// Capacity that the node has reserved for incoming jobs.
     pub desk: Desk,
-    /// What it sent.
+    /// Jobs that the node recently sent to other nodes.
     pub sends: Sends,
-    /// How much it moved.
+    /// Rate limiter for the node's migrations.
     pub brake: Brake,
-    /// What it heard.
+    /// Gossip state, with the loads received from other nodes.
     pub gossip: Option<Gossip>,
 }
 
 impl Machine {
-    /// An empty node.
+    /// Creates a node without jobs.
     ///
     /// # Panics
-    /// When the node cannot be.
+    /// Panics if `number` does not fit a `u32` or `spec` has no CPUs or memory.
     #[must_use]
     pub fn new(number: usize, spec: NodeSpec, gossip: Option<Gossip>) -> Machine {
-        let number = NodeNumber(u32::try_from(number).expect("fewer nodes than numbers"));
+        let number = NodeNumber(u32::try_from(number).expect("the node index must fit a u32"));
         let base = NodeLoad::new(number, f64::from(spec.cores), spec.speed, spec.mem_mib);
         Machine {
             spec,
-            base: base.expect("nodes have processors and memory"),
+            base: base.expect("a node must have CPUs and memory"),
             jobs: Vec::new(),
             accounted_s: 0.0,
             mem_mib: 0.0,
@@ -108,29 +108,29 @@ impl Machine {
         }
     }
 
-    /// What an agent would measure here, without promises.
+    /// Returns the load that an agent would measure on this node, without reservations.
     #[must_use]
     pub fn measured(&self) -> NodeLoad {
-        #[expect(clippy::cast_precision_loss, reason = "a small number")]
+        #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
         let demand = self.jobs.len() as f64;
         self.base.with(demand, self.mem_mib)
     }
 
-    /// CPU-seconds that a job without waits gets here each second.
+    /// Returns the CPU seconds per second that a job that never waits gets on this node.
     #[must_use]
     pub fn rate(&self) -> f64 {
-        #[expect(clippy::cast_precision_loss, reason = "a small number")]
+        #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
         let share = f64::from(self.spec.cores) / self.jobs.len() as f64;
         self.spec.speed * share.min(1.0) * self.swapping()
     }
 
-    /// Whether more memory is used than there is.
+    /// Returns whether more memory is in use than the node has.
     #[must_use]
     pub fn overcommitted(&self) -> bool {
         self.mem_mib + self.landing_mib > self.spec.mem_mib
     }
 
-    /// What is left of its speed.
+    /// Returns the fraction of the node's speed that remains when it swaps.
     fn swapping(&self) -> f64 {
         let over = (self.mem_mib + self.landing_mib) / self.spec.mem_mib - 1.0;
         if over <= 0.0 { 1.0 } else { (1.0 / (1.0 + SWAPPING_SLOPE * over)).max(SPEED_MIN) }
@@ -140,5 +140,5 @@ impl Machine {
 /// How quickly a node slows down when its memory is overcommitted.
 const SWAPPING_SLOPE: f64 = 30.0;
 
-/// What a node that only swaps still does.
+/// Fraction of its speed that a thrashing node retains.
 const SPEED_MIN: f64 = 0.03;

@@ -1,4 +1,4 @@
-//! What each policy moves.
+//! Migration decisions of each simulated policy.
 
 use policy::balance::desk::Refusal;
 use policy::balance::migration::{self, Process, Proposal, Surroundings};
@@ -12,7 +12,7 @@ use super::place::{answered, claim, truth, window};
 use super::policy::Policy;
 use super::world::World;
 
-/// One look of a node at its processes.
+/// Runs one load-balancing pass over the processes of `node`.
 pub(super) fn look(world: &mut World<'_>, node: usize) {
     if world.machines[node].jobs.is_empty() || world.machines[node].leaving >= world.tunables.out_slots {
         return;
@@ -58,7 +58,7 @@ fn by_benefit(world: &mut World<'_>, node: usize) {
     for proposal in proposals {
         let Ok(job) = usize::try_from(proposal.process) else { continue };
         if world.jobs[job].stage != Stage::Running {
-            // It has just set out for a better one of its targets.
+            // The job has just started migrating to a better-ranked target.
             continue;
         }
         if world.machines[node].leaving >= tunables.out_slots || refused == tunables.tries {
@@ -70,7 +70,7 @@ fn by_benefit(world: &mut World<'_>, node: usize) {
     }
 }
 
-/// Asks a target; true if the process goes there.
+/// Asks the proposed target to accept the job; returns true if the migration starts.
 fn ask(
     world: &mut World<'_>,
     node: usize,
@@ -130,7 +130,7 @@ fn process<'w>(world: &'w World<'_>, job: usize) -> Process<'w> {
     }
 }
 
-/// Enhanced MOSIX: the move that lowers the sum of the costs most.
+/// Enhanced MOSIX: makes the migration that lowers the total cost the most.
 fn by_opportunity(world: &mut World<'_>, node: usize) {
     let measure = Measure::opportunity(world);
     let here = truth(world, node);
@@ -153,7 +153,7 @@ fn by_opportunity(world: &mut World<'_>, node: usize) {
     }
 }
 
-/// The oldest process whose age is worth the move to the shortest queue.
+/// Harchol-Balter and Downey: migrates the oldest process that is old enough to the node with the shortest queue.
 fn by_age(world: &mut World<'_>, node: usize) {
     let here = truth(world, node);
     let window = window(world, node);
@@ -173,7 +173,7 @@ fn by_age(world: &mut World<'_>, node: usize) {
     }
 }
 
-/// Jobs that have been here for long enough and run.
+/// Returns the running jobs that have been on `node` long enough to migrate again.
 fn rested(world: &World<'_>, node: usize) -> Vec<usize> {
     let (now, tunables) = (world.now(), &world.tunables);
     let rested = |job: &usize| {
@@ -204,8 +204,8 @@ fn offer(
     }
 }
 
-/// Nodes whose moves count for the brake.
+/// Number of nodes whose recent migrations count towards the rate limit.
 const BRAKE_SAMPLE: usize = 32;
 
-/// Two that talk to each other do not move shortly one after the other, in seconds.
+/// Minimum time between the migrations of two jobs that communicate with each other, in seconds.
 const PAIR_REST_S: f64 = 5.0;

@@ -1,9 +1,9 @@
-//! A cluster in virtual time: thousands of nodes and jobs, the real policy and the real gossip.
+//! Simulates a cluster of thousands of nodes and jobs in virtual time, using the real policy and gossip code.
 //!
-//! Processors are shared exactly: a job at a node of `c` processors of speed `s` with `n` jobs computes
-//! `s * min(1, c/n)` CPU-seconds each second, less what the node loses when its memory is full, and less what the job
-//! waits for calls home and messages. Nodes know of each other what gossip told them; targets answer under their true
-//! numbers. Everything follows from the seed.
+//! CPUs are shared exactly: on a node with `c` cores of speed `s` and `n` jobs, each job gets `s * min(1, c/n)` CPU
+//! seconds per second, minus the loss from swapping and the time that it waits for forwarded calls and messages. Nodes
+//! know each other's load only through gossip, but a target decides on its actual load. A run is deterministic for a
+//! given seed.
 //!
 //! ```text
 //!   workload ──▶ world ──▶ outcome ──▶ report, plot
@@ -11,8 +11,8 @@
 //!        place, migrate (the policy of node-agent, or a baseline)
 //! ```
 //!
-//! What it leaves out: jobs that sleep, network cards that are shared, memory that changes faster than it is sent,
-//! profiles that err. The baselines are re-implemented from their papers, for nodes that are not alike.
+//! Not modelled: sleeping jobs, shared network cards, memory that is dirtied faster than it is sent, and inaccurate
+//! profiles. The baselines are re-implemented from their papers and adapted to heterogeneous nodes.
 
 pub mod baseline;
 pub mod gossip;

@@ -1,4 +1,4 @@
-//! A move of a simulated job: its memory is copied while it runs, it stands still, it goes on elsewhere.
+//! Migration of a simulated job: pre-copy while it runs, freeze, and resume on the target.
 
 use policy::balance::Cause;
 
@@ -6,13 +6,13 @@ use super::machine::Stage;
 use super::world::{Event, World, node_number};
 
 impl World<'_> {
-    /// Begins to copy a job to a node that has promised room.
+    /// Starts copying a job to a node that has reserved capacity for it.
     pub(super) fn begin_move(&mut self, job: usize, to: usize, cause: Cause) {
         self.jobs[job].cause = cause;
         let mem_mib = self.workload.jobs[job].mem_mib;
         let (from, now) = (self.jobs[job].node, self.now());
         let key = (node_number(from), job as u64);
-        assert!(self.machines[to].desk.begin(key, now), "what was promised just now holds");
+        assert!(self.machines[to].desk.begin(key, now), "the reservation that was just made must still be valid");
         self.account(to);
         self.machines[to].landing_mib += mem_mib;
         self.reschedule(to);
@@ -24,7 +24,7 @@ impl World<'_> {
     }
 
     pub(super) fn freeze(&mut self, job: usize) {
-        // A job that has ended meanwhile has taken its transfer back.
+        // If the job has finished in the meantime, its transfer is already cancelled.
         let Stage::Copying(to) = self.jobs[job].stage else { return };
         self.leave(job);
         self.jobs[job].stage = Stage::Frozen(to);
@@ -33,7 +33,7 @@ impl World<'_> {
     }
 
     pub(super) fn land(&mut self, job: usize) {
-        let Stage::Frozen(to) = self.jobs[job].stage else { unreachable!("only a frozen job lands") };
+        let Stage::Frozen(to) = self.jobs[job].stage else { unreachable!("only a frozen job can resume on a target") };
         let from = self.jobs[job].node;
         self.transfer_over(job, from, to);
         self.count_move(job, from, to);
@@ -55,7 +55,8 @@ impl World<'_> {
         self.migrations += 1;
         let now_s = self.now_s;
         self.left[job].push((from, now_s));
-        // Who has to make room may go anywhere, and soon.
+        // A job evicted to free memory may go to any node at any time, so it counts as neither a return nor an early
+        // move.
         if self.jobs[job].cause != Cause::Benefit {
             return;
         }
@@ -69,17 +70,17 @@ impl World<'_> {
 /// Throughput of a move over 10 Gbit/s, in MiB/s.
 const BANDWIDTH_MIB_S: f64 = 1000.0;
 
-/// What pre-copy sends of each byte.
+/// Bytes that pre-copy sends per byte of memory.
 const PRE_COPY: f64 = 1.15;
 
 /// Fixed part of a freeze, in seconds.
 const FREEZE_S: f64 = 0.05;
 
-/// Part of the memory that is sent while the job stands still.
+/// Fraction of the memory that is sent while the job is frozen.
 pub(super) const FROZEN_PART: f64 = 0.1;
 
-/// A return within this time is a return too early, in seconds.
+/// Returning to a previous node within this many seconds counts as too early.
 const NO_RETURN_S: f64 = 60.0;
 
-/// A move within this time after the last is a move too early, in seconds.
+/// Migrating again within this many seconds counts as too early.
 const RESIDENCY_S: f64 = 5.0;

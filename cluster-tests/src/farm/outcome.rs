@@ -1,28 +1,28 @@
-//! What came of one run.
+//! The metrics of one simulation run.
 
 use super::workload::Workload;
 
 /// The outcome of one policy on one workload.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcome {
-    /// Response time of each job by what it would take alone on the fastest processor.
+    /// For each job, its response time divided by its run time alone on the fastest CPU.
     pub slowdowns: Vec<f64>,
-    /// Which of them have [`LONG_S`] of work or more.
+    /// For each job, whether it has at least [`LONG_S`] of work.
     pub long: Vec<bool>,
     /// From the first arrival to the end of the last job, in seconds.
     pub makespan_s: f64,
-    /// Moves that were completed.
+    /// Number of completed migrations.
     pub migrations: usize,
-    /// Moves to a node that the process had left within a minute before.
+    /// Number of migrations back to a node that the process had left less than a minute before.
     pub returns: usize,
-    /// Moves within the residency.
+    /// Number of migrations before the minimum residency time had passed.
     pub hasty: usize,
-    /// Time for which nodes used more memory than they had, by nodes and length of the window.
+    /// Total time that nodes were overcommitted, divided by the number of nodes and the length of the arrival window.
     pub overcommit: f64,
 }
 
 impl Outcome {
-    /// The outcome of jobs that ended then.
+    /// Computes the outcome from the jobs' finish times.
     #[must_use]
     pub fn new(workload: &Workload, finishes_s: &[f64]) -> Outcome {
         let speed = workload.speed_max();
@@ -36,7 +36,7 @@ impl Outcome {
         }
     }
 
-    /// Slowdowns of the long jobs.
+    /// Returns the slowdowns of the long jobs.
     #[must_use]
     pub fn of_long(&self) -> Vec<f64> {
         let all = self.slowdowns.iter().zip(&self.long);
@@ -44,15 +44,15 @@ impl Outcome {
     }
 }
 
-/// The mean; 0 of nothing.
+/// Returns the mean, or 0 for an empty slice.
 #[must_use]
 pub fn mean(values: &[f64]) -> f64 {
-    #[expect(clippy::cast_precision_loss, reason = "a small number")]
+    #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
     let count = values.len() as f64;
     if values.is_empty() { 0.0 } else { values.iter().sum::<f64>() / count }
 }
 
-/// The value that this part of all does not exceed; 0 of nothing.
+/// Returns the value that the given fraction of `values` does not exceed, or 0 for an empty slice.
 #[must_use]
 pub fn quantile(values: &[f64], part: f64) -> f64 {
     let mut sorted = values.to_vec();
@@ -61,11 +61,11 @@ pub fn quantile(values: &[f64], part: f64) -> f64 {
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         clippy::cast_precision_loss,
-        reason = "a place in the list"
+        reason = "the result is an index into the list"
     )]
     let place = (sorted.len() as f64 * part) as usize;
     sorted.get(place.min(sorted.len().saturating_sub(1))).copied().unwrap_or(0.0)
 }
 
-/// Jobs of this much work are long, in CPU-seconds.
+/// Minimum work of a long job, in CPU seconds.
 pub const LONG_S: f64 = 10.0;

@@ -1,4 +1,4 @@
-//! Where each policy starts a job.
+//! Initial job placement of each simulated policy.
 
 use policy::balance::desk::{Claim, Refusal};
 use policy::balance::placement::{self, Offer, Program};
@@ -10,7 +10,7 @@ use super::baseline::{self, Measure};
 use super::policy::Policy;
 use super::world::{World, node_number};
 
-/// Starts a job that has just arrived.
+/// Chooses a node for a job that has just arrived and starts it there.
 pub(super) fn place(world: &mut World<'_>, job: usize) {
     let home = world.workload.jobs[job].home;
     let nodes = world.machines.len();
@@ -30,13 +30,13 @@ pub(super) fn place(world: &mut World<'_>, job: usize) {
     world.start(job, node);
 }
 
-/// The node's true load with its promises.
+/// Returns the node's actual load, including its reservations.
 pub(super) fn truth(world: &World<'_>, node: usize) -> NodeLoad {
     let machine = &world.machines[node];
     machine.desk.load(&machine.measured(), world.now())
 }
 
-/// The freshest of the other nodes as `node` knows them, with what it sent them since.
+/// Returns the freshest loads of other nodes that `node` knows, corrected for the jobs that it has sent them since.
 pub(super) fn window(world: &World<'_>, node: usize) -> Vec<NodeLoad> {
     let (now, machine) = (world.now(), &world.machines[node]);
     let Some(gossip) = &machine.gossip else { return Vec::new() };
@@ -80,7 +80,7 @@ fn by_stretch(world: &mut World<'_>, job: usize) -> usize {
     home
 }
 
-/// The node of the least cost; with the handshake the next one if that refuses.
+/// Returns the cheapest node. With `handshake` a target may refuse, and the next cheapest is tried.
 fn by_cost(world: &mut World<'_>, job: usize, measure: Measure, handshake: bool) -> usize {
     let home = world.workload.jobs[job].home;
     let here = truth(world, home);
@@ -113,12 +113,12 @@ fn by_cost(world: &mut World<'_>, job: usize, measure: Measure, handshake: bool)
     home
 }
 
-/// What a node that wants to bring a job says of it.
+/// Builds the reservation request that node `from` sends to a target for `job`.
 pub(super) fn claim(world: &World<'_>, from: usize, job: usize, mem_mib: f64) -> Claim {
     Claim { key: (node_number(from), job as u64), demand: 1.0, mem_mib, now: world.now() }
 }
 
-/// Takes note of a target's answer, which tells its true load; true if it takes the job.
+/// Records a target's reply, which includes its actual load; returns true if it accepted the job.
 pub(super) fn answered(
     world: &mut World<'_>,
     from: usize,
@@ -139,5 +139,5 @@ pub(super) fn answered(
     answer.is_ok()
 }
 
-/// What is assumed of the memory of a job that is not known, in MiB.
+/// Assumed memory of a job without a profile, in MiB.
 pub(super) const GUESS_MIB: f64 = 256.0;

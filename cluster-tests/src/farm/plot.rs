@@ -1,4 +1,4 @@
-//! Pictures of a comparison, as SVG.
+//! Plots a policy comparison as SVG.
 
 use std::error::Error;
 use std::fs;
@@ -8,17 +8,17 @@ use plotters::prelude::*;
 
 use super::run::Summary;
 
-/// Writes `slowdowns.svg`, which part of the jobs had at most which slowdown, into `folder`.
+/// Writes `slowdowns.svg`, the cumulative distribution of job slowdowns, into `folder`.
 ///
 /// # Errors
-/// When the folder cannot be made or the file not be written.
+/// Fails if the folder cannot be created or the file cannot be written.
 pub fn write(summaries: &[Summary], folder: &Path) -> Result<(), Box<dyn Error + Send + Sync>> {
     fs::create_dir_all(folder)?;
     let file = folder.join("slowdowns.svg");
     let area = SVGBackend::new(&file, SIZE).into_drawing_area();
     area.fill(&WHITE)?;
     let mut chart = ChartBuilder::on(&area)
-        .caption("Part of the jobs with at most this slowdown", ("sans-serif", 20))
+        .caption("Fraction of jobs with at most this slowdown", ("sans-serif", 20))
         .margin(12)
         .x_label_area_size(40)
         .y_label_area_size(48)
@@ -37,20 +37,20 @@ pub fn write(summaries: &[Summary], folder: &Path) -> Result<(), Box<dyn Error +
     Ok(())
 }
 
-/// Points of the distribution, no more than can be seen.
+/// Returns the points of the cumulative distribution, downsampled to about `POINTS`.
 fn distribution(slowdowns: &[f64]) -> Vec<(f64, f64)> {
     let mut sorted = slowdowns.to_vec();
     sorted.sort_by(f64::total_cmp);
-    #[expect(clippy::cast_precision_loss, reason = "small numbers")]
+    #[expect(clippy::cast_precision_loss, reason = "the counts are far below 2^52")]
     let point = |place: usize| (sorted[place].min(SLOWDOWN_MAX), place as f64 / sorted.len() as f64);
     (0..sorted.len()).step_by((sorted.len() / POINTS).max(1)).map(point).collect()
 }
 
-/// Width and height, in pixels.
+/// Width and height of the plot, in pixels.
 const SIZE: (u32, u32) = (960, 600);
 
-/// The right end of the picture.
+/// Upper end of the x axis.
 const SLOWDOWN_MAX: f64 = 30.0;
 
-/// Points of a line.
+/// Number of points per curve.
 const POINTS: usize = 500;

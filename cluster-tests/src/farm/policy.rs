@@ -1,40 +1,40 @@
-//! What is compared.
+//! The scheduling policies that the simulator compares.
 
 use std::time::Duration;
 
 use policy::balance::Tunables;
 
-/// A way to decide where jobs run.
+/// A policy that decides where jobs run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Policy {
-    /// One shared machine of all processors, which moves everything for free: what nobody can reach.
+    /// The unreachable ideal: one shared machine with all CPUs, where migration is free.
     Ideal,
     /// This project's policy.
     Homing,
-    /// The same, with profiles of programs that were run before.
+    /// This project's policy with profiles from earlier runs of each program.
     HomingProfile,
-    /// Every job where it was submitted.
+    /// Every job runs where it was submitted.
     HomeOnly,
-    /// Every job at a random node.
+    /// Every job runs on a random node.
     Random,
-    /// The least loaded node that is known.
+    /// Every job runs on the least loaded node that its home knows.
     LeastLoaded,
-    /// The same, and the target may refuse.
+    /// Like `LeastLoaded`, but the target may refuse the job.
     LeastLoadedHandshake,
-    /// This project's placement without its moves.
+    /// This project's initial placement, without migration.
     StretchPlacement,
-    /// The less loaded of two random nodes, which are asked.
+    /// Every job runs on the less loaded of two random nodes, which are queried directly.
     PowerOfTwo,
-    /// Opportunity cost for placement: E-PVM of Amir and others, 2000.
+    /// Placement by opportunity cost: E-PVM (Amir et al., 2000).
     EPvm,
-    /// Opportunity cost for placement and moves: Enhanced MOSIX of the same paper.
+    /// Placement and migration by opportunity cost: Enhanced MOSIX (Amir et al., 2000).
     EMosix,
-    /// Least loaded, and moves by age: Harchol-Balter and Downey, 1996.
+    /// Least-loaded placement and migration by process age (Harchol-Balter and Downey, 1996).
     HarcholBalter,
 }
 
 impl Policy {
-    /// All, in the order of the tables.
+    /// All policies, in the order in which reports list them.
     pub const ALL: [Policy; 12] = [
         Policy::Ideal,
         Policy::Homing,
@@ -50,7 +50,7 @@ impl Policy {
         Policy::HarcholBalter,
     ];
 
-    /// Its name on the command line and in reports.
+    /// Returns the policy's name on the command line and in reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -69,26 +69,26 @@ impl Policy {
         }
     }
 
-    /// The policy of this name.
+    /// Looks up a policy by name.
     #[must_use]
     pub fn named(name: &str) -> Option<Policy> {
         Policy::ALL.into_iter().find(|policy| policy.name() == name)
     }
 
-    /// Whether it looks at what other nodes tell.
+    /// Returns whether the policy uses gossiped load information.
     #[must_use]
     pub fn listens(self) -> bool {
         !matches!(self, Policy::Ideal | Policy::HomeOnly | Policy::Random | Policy::PowerOfTwo)
     }
 
-    /// Whether it moves what runs.
+    /// Returns whether the policy migrates running jobs.
     #[must_use]
     pub fn moves(self) -> bool {
         matches!(self, Policy::Homing | Policy::HomingProfile | Policy::EMosix | Policy::HarcholBalter)
     }
 
-    /// The constants that it runs with: those that move by load alone look less often and let processes stay longer, as
-    /// their authors have it, which suits them better than this project's.
+    /// Returns the policy's tuning parameters. Policies that migrate by load alone use their authors' longer check
+    /// interval and residency time, which suit them better than this project's defaults.
     #[must_use]
     pub fn tunables(self) -> Tunables {
         let ours = Tunables::default();

@@ -1,4 +1,4 @@
-//! Several policies on several seeds, and what is said of them.
+//! Runs several policies on several seeds and summarizes the results.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,49 +11,49 @@ use super::policy::Policy;
 use super::workload::{Scenario, Workload};
 use super::world::simulate;
 
-/// What to simulate.
+/// The set of simulations to run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// One scenario for each seed.
     pub scenarios: Vec<Scenario>,
-    /// On each of them.
+    /// The policies to run on each scenario.
     pub policies: Vec<Policy>,
-    /// How many at the same time.
+    /// Number of simulations to run in parallel.
     pub threads: usize,
 }
 
-/// One policy on all seeds.
+/// Results of one policy across all seeds.
 #[derive(Clone, Debug, Serialize)]
 pub struct Summary {
-    /// Its name.
+    /// Name of the policy.
     pub policy: &'static str,
-    /// Mean over all jobs of the response time by what the job would take alone on the fastest processor.
+    /// Mean slowdown of all jobs: response time divided by the run time alone on the fastest CPU.
     pub mean_slowdown: f64,
-    /// 99 % of all jobs have no more.
+    /// 99th percentile of the slowdown of all jobs.
     pub p99: f64,
-    /// The mean of those with 10 s of work or more.
+    /// Mean slowdown of the jobs with at least 10 s of work.
     pub mean_long: f64,
-    /// 99 % of those have no more.
+    /// 99th percentile of the slowdown of the jobs with at least 10 s of work.
     pub p99_long: f64,
-    /// Completed moves for each job.
+    /// Completed migrations per job.
     pub migrations_per_job: f64,
-    /// Moves back within a minute.
+    /// Number of migrations back to a previous node within a minute.
     pub returns: usize,
-    /// Moves within the residency.
+    /// Number of migrations before the minimum residency time had passed.
     pub hasty: usize,
-    /// Part of all nodes' time in which more memory was used than there was.
+    /// Fraction of the total node time during which memory was overcommitted.
     pub overcommit: f64,
-    /// Time to the end of the last job of a burst by the least that is possible; not set where none was simulated.
+    /// Makespan of a burst divided by its lower bound; `None` if no burst was simulated.
     pub makespan_ratio: Option<f64>,
     /// Every slowdown, for plots.
     #[serde(skip)]
     pub slowdowns: Vec<f64>,
 }
 
-/// Runs every policy on every scenario; the makespan ratios are those of the scenarios themselves.
+/// Runs every policy on every scenario. The makespan ratios refer to these scenarios, whether or not they are bursts.
 ///
 /// # Panics
-/// When a run panics.
+/// Panics if a simulation panics.
 #[must_use]
 pub fn run(options: &Options) -> Vec<Summary> {
     let workloads: Vec<Workload> = options.scenarios.iter().map(Workload::generate).collect();
@@ -69,12 +69,12 @@ pub fn run(options: &Options) -> Vec<Summary> {
                     let workload = &workloads[number % seeds];
                     let outcome = simulate(&options.scenarios[number % seeds], workload, *policy);
                     let ratio = outcome.makespan_s / workload.makespan_min_s();
-                    outcomes.lock().expect("no run panicked")[number] = Some((outcome, ratio));
+                    outcomes.lock().expect("a simulation thread panicked")[number] = Some((outcome, ratio));
                 }
             });
         }
     });
-    let outcomes = outcomes.into_inner().expect("no run panicked");
+    let outcomes = outcomes.into_inner().expect("a simulation thread panicked");
     let of = |number: usize| outcomes[number * seeds..][..seeds].iter().flatten().collect::<Vec<_>>();
     options.policies.iter().enumerate().map(|(number, policy)| summary(*policy, &of(number))).collect()
 }
@@ -86,7 +86,7 @@ fn summary(policy: Policy, outcomes: &[&(Outcome, f64)]) -> Summary {
     let over = |value: fn(&(Outcome, f64)) -> f64| {
         mean(&outcomes.iter().map(|outcome| value(outcome)).collect::<Vec<_>>())
     };
-    #[expect(clippy::cast_precision_loss, reason = "small numbers")]
+    #[expect(clippy::cast_precision_loss, reason = "the counts are far below 2^52")]
     let migrations_per_job = migrations as f64 / slowdowns.len().max(1) as f64;
     Summary {
         policy: policy.name(),

@@ -1,83 +1,83 @@
-//! Nodes and jobs from a seed: heavy-tailed work and memory, busy and quiet homes, jobs that call home and jobs that
-//! talk to each other. None of the figures is there to suit a policy.
+//! Generates nodes and jobs from a seed: heavy-tailed work and memory, busy and quiet homes, jobs that forward calls to
+//! their home and jobs that communicate with each other. No parameter is tuned to favour a policy.
 
 use policy::balance::Random;
 
 use super::world::RTT_S;
 
-/// What is simulated.
+/// Parameters of one simulation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Scenario {
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// Work that arrives, as a part of what all nodes together can do.
+    /// Offered load, as a fraction of the cluster's total capacity.
     pub load: f64,
-    /// For how long jobs arrive, in seconds.
+    /// Length of the window in which jobs arrive, in seconds.
     pub window_s: f64,
     /// Time between two rounds of gossip, in seconds.
     pub gossip_s: f64,
-    /// Whether jobs call home and talk to each other.
+    /// Whether jobs forward calls to their home and communicate with each other.
     pub ties: bool,
-    /// All jobs at once from a few homes, so many for each processor, instead of a stream of them.
+    /// If set, this many jobs per core arrive at once from a few homes, instead of as a stream.
     pub burst: Option<f64>,
-    /// Everything follows from it.
+    /// Random seed, which determines the whole run.
     pub seed: u64,
 }
 
 impl Scenario {
-    /// The reference workload of so many nodes: 500 s of it, or 100 s for very many.
+    /// Returns the reference scenario: jobs arrive for 500 s, or for 100 s if there are more than 1024 nodes.
     #[must_use]
     pub fn reference(nodes: usize, load: f64, seed: u64) -> Scenario {
         let window_s = if nodes > 1024 { 100.0 } else { 500.0 };
         Scenario { nodes, load, window_s, gossip_s: 1.0, ties: true, burst: None, seed }
     }
 
-    /// Four jobs for each processor at once.
+    /// Returns a scenario in which four jobs per core arrive at once.
     #[must_use]
     pub fn burst(nodes: usize, seed: u64) -> Scenario {
         Scenario { burst: Some(4.0), ..Scenario::reference(nodes, 1.0, seed) }
     }
 }
 
-/// A node.
+/// Hardware of a simulated node.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct NodeSpec {
-    /// Processors.
+    /// Number of cores.
     pub cores: u32,
-    /// Speed of each.
+    /// Relative speed of each core.
     pub speed: f64,
     /// Memory, in MiB.
     pub mem_mib: f64,
 }
 
-/// A job.
+/// Requirements of a simulated job.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct JobSpec {
-    /// When it is submitted, in seconds.
+    /// Submission time, in seconds.
     pub arrival_s: f64,
-    /// The node where it is submitted.
+    /// The node on which the job is submitted.
     pub home: usize,
-    /// CPU-seconds of speed 1.
+    /// Work, in CPU seconds at speed 1.
     pub work_s: f64,
     /// Memory, in MiB.
     pub mem_mib: f64,
-    /// System calls per CPU-second that go home.
+    /// System calls per CPU second that must be forwarded to the home.
     pub calls_per_cpu_s: f64,
-    /// The job that it exchanges messages with, and how many per CPU-second.
+    /// The job that this one exchanges messages with, and the messages per CPU second.
     pub peer: Option<(usize, f64)>,
 }
 
 /// Nodes, and jobs in the order of their arrival.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Workload {
-    /// The nodes.
+    /// The nodes of the cluster.
     pub nodes: Vec<NodeSpec>,
-    /// The jobs.
+    /// The jobs, in order of arrival.
     pub jobs: Vec<JobSpec>,
 }
 
 impl Workload {
-    /// The nodes and jobs of a scenario.
+    /// Generates the nodes and jobs of a scenario.
     #[must_use]
     pub fn generate(scenario: &Scenario) -> Workload {
         let mut random = Random::new(scenario.seed);
@@ -91,14 +91,14 @@ impl Workload {
         workload
     }
 
-    /// The speed of the fastest processors.
+    /// Returns the speed of the fastest core.
     #[must_use]
     pub fn speed_max(&self) -> f64 {
         self.nodes.iter().map(|node| node.speed).fold(0.0, f64::max)
     }
 
-    /// No schedule of all jobs ends earlier after the first arrival: all processors busy, or the job that takes longest
-    /// where it takes least, on the fastest processor or where its calls are.
+    /// Returns a lower bound on the makespan of any schedule: the larger of the time with all cores busy and the time
+    /// of the longest job on its best node, which is either the fastest node or its home.
     #[must_use]
     pub fn makespan_min_s(&self) -> f64 {
         let capacity: f64 = self.nodes.iter().map(|node| f64::from(node.cores) * node.speed).sum();
@@ -142,18 +142,18 @@ impl Workload {
 
     fn burst(&mut self, scenario: &Scenario, per_core: f64, random: &mut Random) {
         let cores: u32 = self.nodes.iter().map(|node| node.cores).sum();
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a small number")]
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the job count is small and positive")]
         let jobs = (f64::from(cores) * per_core) as usize;
         let homes = (scenario.nodes / NODES_PER_BURST_HOME).max(1);
         for number in 0..jobs {
-            #[expect(clippy::cast_precision_loss, reason = "a small number")]
+            #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
             let after_s = (number / homes) as f64 * START_S;
             let home = (number % homes) * NODES_PER_BURST_HOME.min(scenario.nodes);
             self.jobs.push(job(WARM_UP_S + after_s, home, scenario.ties, random));
         }
     }
 
-    /// Lets some neighbours of a batch talk to each other.
+    /// Makes some adjacent jobs of a batch communicate with each other.
     fn pair(&mut self, first: usize, random: &mut Random) {
         let mut one = first;
         while one + 1 < self.jobs.len() {
@@ -183,7 +183,7 @@ fn job(arrival_s: f64, home: usize, ties: bool, random: &mut Random) -> JobSpec 
     JobSpec { arrival_s, home, work_s, mem_mib, calls_per_cpu_s, peer: None }
 }
 
-/// A bounded Pareto law.
+/// A bounded Pareto distribution.
 struct Pareto {
     alpha: f64,
     min: f64,
@@ -207,43 +207,43 @@ impl Pareto {
     }
 }
 
-/// Of mean 1.
+/// Samples an exponential distribution with mean 1.
 fn exponential(random: &mut Random) -> f64 {
     -(1.0 - random.unit()).ln()
 }
 
-/// Of mean 0 and deviation 1, by Box and Muller.
+/// Samples the standard normal distribution with the Box-Muller transform.
 fn normal(random: &mut Random) -> f64 {
     let radius = (2.0 * exponential(random)).sqrt();
     radius * (2.0 * std::f64::consts::PI * random.unit()).cos()
 }
 
-/// CPU-seconds of a job: lifetimes of UNIX processes have index 1.
+/// Distribution of a job's CPU seconds; lifetimes of UNIX processes have a Pareto index of 1.
 const WORK: Pareto = Pareto { alpha: 1.0, min: 1.0, max: 1000.0 };
 
-/// Memory of a job, in MiB; 305 on average.
+/// Distribution of a job's memory, in MiB; the mean is 305.
 const MEMORY: Pareto = Pareto { alpha: 0.8, min: 30.0, max: 16384.0 };
 
-/// Jobs that are submitted together, on average.
+/// Mean number of jobs that are submitted together.
 const BATCH_MEAN: f64 = 4.0;
 
-/// Calls per CPU-second, with the share of jobs up to each kind: three quarters compute, a tenth does little else than
-/// input and output.
+/// Pairs of cumulative job fraction and calls per CPU second: three quarters of the jobs are CPU-bound, and a tenth do
+/// almost nothing but I/O.
 const CALLS_PER_S: [(f64, f64); 3] = [(0.75, 20.0), (0.9, 2000.0), (1.0, 20_000.0)];
 
-/// Chance of two neighbours to talk to each other, so that a fifth of all jobs does.
+/// Probability that two adjacent jobs communicate, chosen so that a fifth of all jobs do.
 const PAIRED: f64 = 0.233;
 
-/// Messages per CPU-second, from and to.
+/// Minimum and maximum messages per CPU second between paired jobs.
 const MESSAGES_PER_S: (f64, f64) = (1000.0, 10_000.0);
 
-/// One of so many nodes submits a part of the burst.
+/// One in this many nodes submits jobs in a burst.
 const NODES_PER_BURST_HOME: usize = 32;
 
-/// Time in which a home starts one program of the burst, in seconds.
+/// Time that a home takes to start one job of a burst, in seconds.
 const START_S: f64 = 0.001;
 
-/// Time for which nodes talk before the first job arrives, in seconds.
+/// Time for which nodes gossip before the first job arrives, in seconds.
 pub const WARM_UP_S: f64 = 5.0;
 
 #[cfg(test)]
@@ -258,7 +258,7 @@ mod tests {
         let work: f64 = workload.jobs.iter().map(|job| job.work_s).sum();
         let load = work / capacity / scenario.window_s;
         assert!((0.65..0.75).contains(&load), "{load}");
-        #[expect(clippy::cast_precision_loss, reason = "small numbers")]
+        #[expect(clippy::cast_precision_loss, reason = "the counts are far below 2^52")]
         let share = |count: usize| count as f64 / workload.jobs.len() as f64;
         let paired = share(workload.jobs.iter().filter(|job| job.peer.is_some()).count());
         assert!((0.18..0.22).contains(&paired), "{paired}");

@@ -1,4 +1,4 @@
-//! The events of a simulated cluster, in order of time.
+//! The discrete-event loop of a simulated cluster.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -15,7 +15,7 @@ use super::{ideal, migrate, place};
 
 mod compute;
 
-/// What a policy does on a workload.
+/// Simulates a policy on a workload and returns the outcome.
 #[must_use]
 pub fn simulate(scenario: &Scenario, workload: &Workload, policy: Policy) -> Outcome {
     if policy == Policy::Ideal {
@@ -24,7 +24,7 @@ pub fn simulate(scenario: &Scenario, workload: &Workload, policy: Policy) -> Out
     simulate_with(scenario, workload, policy, policy.tunables())
 }
 
-/// The same with other constants.
+/// Like [`simulate`], but with the given tuning parameters.
 #[must_use]
 pub fn simulate_with(
     scenario: &Scenario,
@@ -158,7 +158,7 @@ impl<'a> World<'a> {
                         self.now_s = due.at_s;
                         self.handle(due.event);
                     }
-                    None => unreachable!("jobs that run have an end"),
+                    None => unreachable!("an unfinished job always has a scheduled event"),
                 },
             }
         }
@@ -167,7 +167,7 @@ impl<'a> World<'a> {
     fn outcome(self) -> Outcome {
         let finishes: Vec<f64> = self.jobs.iter().map(|job| job.finished_s).collect();
         let overcommit_s: f64 = self.machines.iter().map(|machine| machine.overcommit_s).sum();
-        #[expect(clippy::cast_precision_loss, reason = "a small number")]
+        #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
         let node_time_s = self.machines.len() as f64 * self.scenario.window_s;
         Outcome {
             migrations: self.migrations,
@@ -182,7 +182,7 @@ impl<'a> World<'a> {
         self.events.push(Reverse(Due { at_s, event }));
     }
 
-    /// The time as policies see it.
+    /// Returns the simulated time as the `Duration` that the policy code expects.
     pub(super) fn now(&self) -> Duration {
         Duration::from_secs_f64(self.now_s)
     }
@@ -215,13 +215,13 @@ impl<'a> World<'a> {
         node_number(self.workload.jobs[job].home)
     }
 
-    /// Home and peers of a job, as its home has measured them.
+    /// Returns the home and peers of a job, with the call rate as its home would measure it.
     pub(super) fn ties(&self, job: usize) -> Ties<'_> {
         let calls_per_cpu_s = self.workload.jobs[job].calls_per_cpu_s;
         Ties { home: self.home(job), calls_per_cpu_s, peers: &self.jobs[job].peers }
     }
 
-    /// Starts a job at a node, elsewhere than home after a moment.
+    /// Starts a job on `node`: immediately at home, after `REMOTE_START_S` elsewhere.
     pub(super) fn start(&mut self, job: usize, node: usize) {
         self.jobs[job].node = node;
         self.jobs[job].stage = Stage::Starting;
@@ -273,19 +273,19 @@ impl<'a> World<'a> {
     }
 }
 
-/// The number of a node by its place.
+/// Converts a node's index to its node number.
 pub(super) fn node_number(place: usize) -> NodeNumber {
-    NodeNumber(u32::try_from(place).expect("fewer nodes than numbers"))
+    NodeNumber(u32::try_from(place).expect("the node index must fit a u32"))
 }
 
-/// Every round trip, in seconds.
+/// Round-trip time between any two nodes, in seconds.
 pub(super) const RTT_S: f64 = 100e-6;
 
-/// Time to start a job elsewhere, in seconds.
+/// Time to start a job on another node, in seconds.
 const REMOTE_START_S: f64 = 0.02;
 
-/// Less work than this is a rounding error, in seconds.
+/// Remaining work below this many seconds is treated as a rounding error.
 const WORK_LEFT_S: f64 = 1e-9;
 
-/// So that the chance of the run is not that of the workload.
+/// XORed into the seed so that the simulation's random numbers differ from the workload generator's.
 const SEED_OF_CHANCE: u64 = 0x5eed_0fc4_a4ce_0001;

@@ -1,11 +1,11 @@
 use super::*;
 use crate::support::Chance;
 
-/// A number that is written and read.
+/// Operations on a register that holds one number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Register {
     Write(u8),
-    /// What was there; it is replaced only if it is the first of the two.
+    /// Compare-and-swap: the expected value, the new value, and whether the swap succeeded.
     Replace(u8, u8, bool),
     Read(u8),
 }
@@ -52,7 +52,7 @@ fn what_is_answered_holds_for_whoever_asks_later() {
     check(&[], true);
     check(&[at(1, 0, 1, Write(1)), at(2, 2, 3, Read(1))], true);
     check(&[at(1, 0, 1, Write(1)), at(2, 2, 3, Read(0))], false);
-    // While it is written both are right, but not the old value after the new one.
+    // During a write either value may be read, but not the old value after the new one.
     check(&[at(1, 0, 9, Write(1)), at(2, 1, 2, Read(0)), at(3, 3, 4, Read(1))], true);
     check(&[at(1, 0, 9, Write(1)), at(2, 1, 2, Read(1)), at(3, 3, 4, Read(0))], false);
     check(&[at(1, 0, 9, Write(1)), at(2, 1, 4, Read(1)), at(3, 3, 5, Read(0))], true);
@@ -68,7 +68,7 @@ fn only_one_of_two_can_have_replaced_the_same_value() {
     check(&both(false, false), false);
 }
 
-/// What changes nothing now may be needed later, where it does.
+/// A write that changes nothing now may be needed later in the order, where it does change the value.
 #[test]
 fn a_write_is_not_spent_where_it_changes_nothing() {
     let around = [at(1, 0, 9, Write(0)), at(2, 0, 9, Write(1)), at(3, 10, 11, Read(0))];
@@ -85,7 +85,7 @@ fn what_nobody_knows_the_end_of_may_happen_late_or_never() {
         check(&[write.clone(), at(1, 0, 1, Read(1))], false);
         check(&[write, at(1, 3, 4, Read(0))], true);
     }
-    // It has happened in one case, and a value that excludes it is wrong then.
+    // If the swap is known to have happened, a state that rules it out is a violation.
     let replaced = |end| [unknown(2, end, Replace(0, 1, true)), at(1, 0, 1, Write(5))];
     check(&replaced(End::Perhaps), true);
     check(&replaced(End::Sometime), false);
@@ -97,11 +97,11 @@ fn a_look_may_be_old_and_never_goes_back() {
     check(&[write.clone(), look(2, 5, 6, 0)], true);
     check(&[write.clone(), look(2, 5, 6, 0), look(2, 7, 8, 1), look(3, 9, 10, 0)], true);
     check(&[write.clone(), look(2, 5, 6, 1), look(2, 7, 8, 0)], false);
-    // Whoever has written there sees it there.
+    // A write is visible to later local reads on the same server.
     check(&[write.clone(), look(1, 5, 6, 0)], false);
-    // Nothing is seen before it is asked for.
+    // A write is not visible before it is requested.
     check(&[look(2, 0, 1, 1), at(1, 2, 3, Write(1))], false);
-    // Two servers agree on the order of what they see.
+    // Two servers must see writes in the same order.
     let writes = [at(1, 0, 9, Write(1)), at(2, 0, 9, Write(2))];
     let seen = |third: [u8; 2], fourth: [u8; 2]| {
         let there = |server, [one, two]: [u8; 2]| [look(server, 20, 21, one), look(server, 22, 23, two)];
@@ -111,7 +111,7 @@ fn a_look_may_be_old_and_never_goes_back() {
     check(&seen([1, 2], [2, 1]), false);
 }
 
-/// Histories that a real register has given are explained, and not any more once one answer is another.
+/// Histories from a correct register pass, and fail once an impossible read is added.
 #[test]
 fn long_histories_are_decided() {
     let mut chance = Chance::new();

@@ -1,4 +1,4 @@
-//! The lab's nodes as a cluster: joined with the real `init` and the line that it prints.
+//! Forms a cluster from the lab's nodes, using the real `homing init` and the `homing join` line that is printed.
 
 use std::env;
 use std::fs;
@@ -11,48 +11,49 @@ use super::exec::{Finished, Program, User};
 use super::{Lab, LabError, LabNode, process};
 
 impl Lab {
-    /// Makes a cluster of all nodes and waits until each sees every one of them.
+    /// Forms a cluster of all nodes and waits until each node sees all of them.
     ///
-    /// Agents run below the nodes' process 1, in sessions of their own, so that one can be killed alone; they log to
-    /// [`AGENT_LOG`]. Processes of uid 0 may move.
+    /// Each agent runs under its node's PID 1 in its own session, so that it can be killed individually, and logs to
+    /// [`AGENT_LOG`]. Processes of uid 0 may migrate.
     ///
     /// # Errors
-    /// [`LabError::Homing`] with what a command said, [`LabError::Late`] when a node is not seen in time.
+    /// Returns [`LabError::Homing`] if a command fails, or [`LabError::Late`] if a node does not appear in time.
     pub fn start_cluster(&self) -> Result<(), LabError> {
         self.start_cluster_by(1, listen, LabNode::start_agent)
     }
 
-    /// The same where the first `servers` nodes keep what the cluster agrees on.
+    /// Like [`Lab::start_cluster`], but the first `servers` nodes are Raft servers.
     ///
     /// # Errors
-    /// As [`Lab::start_cluster`].
+    /// See [`Lab::start_cluster`].
     pub fn start_cluster_with(&self, servers: usize) -> Result<(), LabError> {
         self.start_cluster_by(servers, listen, LabNode::start_agent)
     }
 
-    /// The same with agents that let processes move by load; `flags` tell them what their nodes have.
+    /// Like [`Lab::start_cluster`], but with load balancing enabled; `flags` describe the nodes' resources to the
+    /// agents.
     ///
     /// # Errors
-    /// As [`Lab::start_cluster`].
+    /// See [`Lab::start_cluster`].
     pub fn start_balancing(&self, flags: &[&str]) -> Result<(), LabError> {
         self.start_cluster_by(1, listen, |node| {
             node.start_agent_as(&[&["--allow-root"], flags].concat(), &[])
         })
     }
 
-    /// The same with agents as they are where machines have different owners: programs of root do not move. `env` is in their
-    /// environment.
+    /// Like [`Lab::start_cluster`], but configured as for machines with different owners: processes of root do not
+    /// migrate. `env` is added to the agents' environment.
     ///
     /// # Errors
-    /// As [`Lab::start_cluster`].
+    /// See [`Lab::start_cluster`].
     pub fn start_distrustful(&self, env: &[(&str, &str)]) -> Result<(), LabError> {
         self.start_cluster_by(1, listen, |node| node.start_agent_as(&["--no-balance"], env))
     }
 
-    /// The same with agents that nobody has told an address: they go on from another one when their machine has that.
+    /// Like [`Lab::start_cluster`], but without `--listen`, so that agents follow changes of their machine's address.
     ///
     /// # Errors
-    /// As [`Lab::start_cluster`].
+    /// See [`Lab::start_cluster`].
     pub fn start_anywhere(&self) -> Result<(), LabError> {
         self.start_cluster_by(1, |_| Vec::new(), LabNode::start_agent)
     }
@@ -68,7 +69,7 @@ impl Lab {
         start(first)?;
         for (node, number) in others.iter().zip(2..) {
             let role = if number <= servers { "server" } else { "node" };
-            // `homing join ADDRESS TOKEN`, as it would be typed.
+            // The output is `homing join ADDRESS TOKEN`, which is run as a user would type it.
             let line = done(first, &["token", "create", "--role", role])?.text();
             let mut join: Vec<&str> = line.split_whitespace().skip(1).collect();
             join.extend(["--name", node.name()]);
@@ -78,10 +79,11 @@ impl Lab {
         self.wait_for_members()
     }
 
-    /// Waits until every node sees every node: one that was started anew knows only whom it has heard since.
+    /// Waits until every node sees all nodes. A restarted agent knows only the nodes that it has had messages from
+    /// since.
     ///
     /// # Errors
-    /// [`LabError::Homing`] when one does not answer, [`LabError::Late`].
+    /// Returns [`LabError::Homing`] if an agent does not respond, or [`LabError::Late`] on timeout.
     pub fn wait_for_members(&self) -> Result<(), LabError> {
         let deadline = Instant::now() + JOIN_PATIENCE;
         for node in self.nodes() {
@@ -109,18 +111,18 @@ impl Lab {
 }
 
 impl LabNode {
-    /// Starts the node's agent and waits until it answers.
+    /// Starts the node's agent and waits until it responds.
     ///
     /// # Errors
-    /// [`LabError::Late`] when it does not; its log is in the text.
+    /// Returns [`LabError::Late`], which includes the agent's log, if it does not respond in time.
     pub fn start_agent(&self) -> Result<(), LabError> {
         self.start_agent_with(&[], &[])
     }
 
-    /// The same with more flags and variables. Nothing moves there but by hand.
+    /// Like [`LabNode::start_agent`], with extra flags and environment variables. Load balancing stays disabled.
     ///
     /// # Errors
-    /// As [`LabNode::start_agent`].
+    /// See [`LabNode::start_agent`].
     pub fn start_agent_with(&self, flags: &[&str], env: &[(&str, &str)]) -> Result<(), LabError> {
         self.start_agent_as(&[&["--allow-root", "--no-balance"], flags].concat(), env)
     }
@@ -139,16 +141,16 @@ impl LabNode {
             if Instant::now() > deadline {
                 let log = self.read_file(AGENT_LOG).unwrap_or_default();
                 let program = format!("the agent of {}, {}", self.name(), String::from_utf8_lossy(&log));
-                return Err(LabError::Late { program, what: "answered", patience: START_PATIENCE });
+                return Err(LabError::Late { program, what: "responded", patience: START_PATIENCE });
             }
             thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    /// What the node's agent and its wardens have logged, for whoever has to find out why a test failed.
+    /// Returns the logs of the node's agent and wardens, for diagnosing a failed test.
     ///
-    /// `HOMING_LOG=debug` in the environment of the test makes them say more.
+    /// Set `HOMING_LOG=debug` in the test's environment for more detail.
     #[must_use]
     pub fn logs(&self) -> String {
         let all = format!("tail -v -n +1 {WARDENS}/*.log {AGENT_LOG} 2>/dev/null || true");
@@ -156,45 +158,45 @@ impl LabNode {
         format!("{}: {logs}\n", self.name())
     }
 
-    /// Whether a home warden may yet tell of a homecoming, or has told of one that the agent has not seen.
+    /// Returns whether a home warden may still report that a process came home, or has a report that the agent has not
+    /// read.
     #[must_use]
     pub fn awaits_homecomings(&self) -> bool {
         !self.home_wardens().is_empty()
             || self.run(&["ls", WARDENS]).is_ok_and(|files| files.text().contains(CAME_HOME_FILE))
     }
 
-    /// Lets programs that came home by themselves leave again at once; false if there are none.
+    /// Allows programs that came home by themselves to migrate again immediately; returns false if there are none.
     #[must_use]
     pub fn end_stays(&self) -> bool {
         self.run(&["sh", "-c", &format!("rm {WARDENS}/*.stay")]).is_ok()
     }
 
-    /// The node's agent, as this process numbers it; none if it does not run.
+    /// Returns the PID of the node's agent in this process's PID namespace, or `None` if it is not running.
     #[must_use]
     pub fn agent_pid(&self) -> Option<u32> {
         self.homing_pids(|verb| verb == ["agent"]).first().copied()
     }
 
-    /// The node's relay, as this process numbers it; none if it does not run.
+    /// Returns the PID of the node's relay in this process's PID namespace, or `None` if it is not running.
     #[must_use]
     pub fn relay_pid(&self) -> Option<u32> {
         self.homing_pids(|verb| verb == ["relay"]).into_iter().min()
     }
 
-    /// The node's home wardens, as this process numbers them.
+    /// Returns the PIDs of the node's home wardens in this process's PID namespace.
     #[must_use]
     pub fn home_wardens(&self) -> Vec<u32> {
         self.homing_pids(|verb| verb == ["warden", "home"])
     }
 
-    /// The node's guest wardens, as this process numbers them.
+    /// Returns the PIDs of the node's guest wardens in this process's PID namespace.
     #[must_use]
     pub fn guest_wardens(&self) -> Vec<u32> {
         self.homing_pids(|verb| verb == ["warden", "guest"])
     }
 
-    /// The epoch that counts, or did last, for the families of process `pid` of this node; the files of those that have
-    /// ended stay.
+    /// Returns the latest epoch of any family of this node's process `pid`. Epoch files remain after a family exits.
     #[must_use]
     pub fn epoch(&self, pid: u32) -> u64 {
         let (entries, prefix) = (fs::read_dir(self.outside(WARDENS)), format!("home-{pid}-"));
@@ -208,7 +210,7 @@ impl LabNode {
         epochs.max().unwrap_or(0)
     }
 
-    /// The node's own processes that are `homing` with a verb that begins like this.
+    /// Returns the PIDs of the node's `homing` processes whose first one or two arguments satisfy `matches_args`.
     fn homing_pids(&self, is_it: impl Fn(&[&str]) -> bool) -> Vec<u32> {
         let Ok(namespace) = process::pid_namespace(self.init_pid()) else { return Vec::new() };
         let runs_it = |&pid: &u32| {
@@ -246,16 +248,16 @@ fn with<'a>(words: &[&'a str], more: &'a [String]) -> Vec<&'a str> {
     words.iter().copied().chain(more.iter().map(String::as_str)).collect()
 }
 
-/// Where every node's agent logs.
+/// Path of the agent's log on every node.
 pub const AGENT_LOG: &str = "/var/log/homing.log";
 
-/// Environment variable that says how much agents and wardens log.
+/// Environment variable that sets the log level of agents and wardens.
 const LOG_FILTER: &str = "HOMING_LOG";
 
-/// Where a node's wardens have their sockets and logs.
+/// Directory of a node's warden sockets and logs.
 pub(super) const WARDENS: &str = "/run/homing/wardens";
 
-/// How the command's path ends.
+/// Suffix of the path of the `homing` binary.
 const HOMING: &str = "homing";
 
 const AGENT_PORT: u16 = 7749;

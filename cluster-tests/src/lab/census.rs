@@ -1,4 +1,4 @@
-//! What a node holds of families: nothing, once they are all gone.
+//! Finds resources that a node still holds for families. There must be none after all families have exited.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use super::{LabError, LabNode, process};
 
 impl LabNode {
-    /// Processes in namespaces of their own below the node's, descriptors that only wardens and bodies have, sockets of
-    /// wardens; one line each.
+    /// Lists, one per line, the processes in namespaces nested below the node's, the descriptors that only wardens and
+    /// bodies open, and the wardens' sockets.
     ///
     /// # Errors
-    /// [`LabError::Process`] when the node has ended.
+    /// Returns [`LabError::Process`] if the node is no longer running.
     pub fn held(&self) -> Result<Vec<String>, LabError> {
         let init = self.init_pid();
         let failed = |source| LabError::Process { pid: init, source };
@@ -22,9 +22,9 @@ impl LabNode {
         for pid in process::below(init)? {
             let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
             let name = name.trim();
-            // One that has just ended has none any more.
+            // A process that has just exited has no namespaces.
             if namespaces(pid).iter().zip(&own).any(|(one, own)| one.is_some() && one != own) {
-                held.push(format!("{}: {name} ({pid}) in namespaces of its own", self.name()));
+                held.push(format!("{}: {name} ({pid}) is in its own namespaces", self.name()));
             }
             let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
             let targets = descriptors.filter_map(|entry| fs::read_link(entry.path()).ok());
@@ -33,7 +33,7 @@ impl LabNode {
                 DESCRIPTORS.iter().any(|kind| target.contains(kind))
             });
             held.extend(
-                kept.map(|target| format!("{}: {} of {name} ({pid})", self.name(), target.display())),
+                kept.map(|target| format!("{}: {} is open in {name} ({pid})", self.name(), target.display())),
             );
         }
         let run = match fs::read_dir(self.outside(super::agents::WARDENS)) {
@@ -46,10 +46,10 @@ impl LabNode {
         Ok(held)
     }
 
-    /// How many mounts it sees, apart from the directories of ports, which each user gets once and keeps.
+    /// Counts the node's mounts, except port directories, which are mounted once per user and stay mounted.
     ///
     /// # Errors
-    /// [`LabError::Process`] when the node has ended.
+    /// Returns [`LabError::Process`] if the node is no longer running.
     pub fn mounts(&self) -> Result<usize, LabError> {
         let pid = self.init_pid();
         let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo"));
@@ -58,7 +58,7 @@ impl LabNode {
     }
 }
 
-/// The control groups of this machine that belong to homing or to a lab.
+/// Returns the cgroups on this machine that belong to homing or to a lab.
 #[must_use]
 pub fn control_groups() -> BTreeSet<PathBuf> {
     let mut found = BTreeSet::new();
@@ -77,7 +77,7 @@ pub fn control_groups() -> BTreeSet<PathBuf> {
     found
 }
 
-/// Whether there is no process in a control group, nor in any below it.
+/// Returns whether a cgroup and all its descendants contain no process.
 #[must_use]
 pub fn is_deserted(group: &Path) -> bool {
     let below = fs::read_dir(group).into_iter().flatten().flatten();
@@ -88,8 +88,8 @@ pub fn is_deserted(group: &Path) -> bool {
 
 const NAMESPACES: [&str; 6] = ["pid", "net", "mnt", "ipc", "uts", "user"];
 
-/// As the kernel names them in `/proc/PID/fd`.
+/// Kinds of descriptor that only wardens and bodies open, as they appear in `/proc/PID/fd`.
 const DESCRIPTORS: [&str; 3] = ["/memfd:", "anon_inode:[userfaultfd]", "anon_inode:seccomp notify"];
 
-/// Below the root of all control groups.
+/// Maximum search depth below the cgroup root.
 const DEPTH_MAX: usize = 4;

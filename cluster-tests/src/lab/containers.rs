@@ -1,7 +1,7 @@
-//! Nodes as Docker containers.
+//! The Docker container backend for lab nodes.
 //!
-//! No image is pulled: a nearly empty one is made from this machine's `/etc`, and its programs are mounted
-//! read-only. The containers have no network of the engine's; they are plugged into the lab's switch.
+//! No image is pulled: a nearly empty one is built from this machine's `/etc`, and this machine's programs are mounted
+//! read-only. The containers do not use Docker's networking; they are attached to the lab's switch.
 
 use std::fs;
 use std::io;
@@ -14,7 +14,7 @@ use node_agent::dev::spec::{NODE_INIT_VERB, NodeSpec};
 
 use super::{LabError, programs};
 
-/// An image of this lab's own, removed when dropped.
+/// The lab's private Docker image, removed when dropped.
 #[derive(Debug)]
 pub(super) struct Image {
     name: String,
@@ -22,7 +22,7 @@ pub(super) struct Image {
 }
 
 impl Image {
-    /// Makes it, with `directory` as the place for its files until then.
+    /// Builds the image, using `directory` for temporary files.
     pub(super) fn build(directory: &Path) -> Result<Image, LabError> {
         let files = directory.join("image");
         fs::create_dir(&files).map_err(LabError::Directory)?;
@@ -31,7 +31,7 @@ impl Image {
         let mut tar = Command::new("tar");
         tar.arg("-C").arg(&files).args(["-c", "."]).stdout(Stdio::piped());
         let mut tar = tar.spawn().map_err(|source| LabError::Run { program: "tar".into(), source })?;
-        let content = tar.stdout.take().expect("its output is a pipe");
+        let content = tar.stdout.take().expect("stdout is piped");
         docker("import", Command::new("docker").args(["import", "-", &name]).stdin(content))?;
         let packed = tar.wait().map_err(|source| LabError::Run { program: "tar".into(), source })?;
         let image = Image { name, programs: programs()?.to_string_lossy().into_owned() };
@@ -42,7 +42,7 @@ impl Image {
         Ok(image)
     }
 
-    /// A container of this image, not yet started.
+    /// Describes a container of this image for `node`, without starting it.
     pub(super) fn container(&self, node: &str) -> Container {
         let name = format!("{}-{node}", self.name);
         Container {
@@ -61,12 +61,12 @@ impl Image {
 impl Drop for Image {
     fn drop(&mut self) {
         if let Err(error) = docker("rmi", Command::new("docker").args(["rmi", "-f", &self.name])) {
-            tracing::warn!(%error, image = self.name, "the image is left");
+            tracing::warn!(%error, image = self.name, "could not remove the image");
         }
     }
 }
 
-/// One node's container; it is removed by the engine when its process 1 ends.
+/// One node's container. Docker removes it when its PID 1 exits.
 #[derive(Debug)]
 pub(super) struct Container {
     name: String,
@@ -76,7 +76,7 @@ pub(super) struct Container {
 }
 
 impl Container {
-    /// The command that starts it, with the node's first process connected to the command's input and output.
+    /// Returns the command that starts the container, with the node's init connected to the command's stdin and stdout.
     pub(super) fn start_command(&self, spec: &NodeSpec, homing: &Path) -> Command {
         let mut command = Command::new("docker");
         command.args(["run", "--rm", "-i", "--network", "none", "--name", &self.name]);
@@ -92,14 +92,14 @@ impl Container {
         command
     }
 
-    /// The command that runs in it what is appended, as a user and group of this number.
+    /// Returns a command that runs its appended arguments in the container, with `id` as UID and GID.
     pub(super) fn exec_command(&self, id: u32) -> Command {
         let mut command = Command::new("docker");
         command.args(["exec", "-i", "--user", &format!("{id}:{id}"), &self.name]);
         command
     }
 
-    /// Its process 1 as this machine numbers it.
+    /// Returns the host PID of the container's PID 1.
     pub(super) fn init_pid(&self) -> io::Result<u32> {
         let mut inspect = Command::new("docker");
         inspect.args(["inspect", "--format", "{{.State.Pid}}", &self.name]);
@@ -113,7 +113,7 @@ impl Container {
     }
 }
 
-/// True if the engine knows an image or a container of that name.
+/// Returns whether Docker has an image or a container of this name.
 pub(super) fn knows(name: &str) -> bool {
     docker("inspect", Command::new("docker").args(["inspect", name])).is_ok()
 }

@@ -1,4 +1,4 @@
-//! Programs started at a node from outside.
+//! Starts programs on a lab node from outside.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -17,7 +17,7 @@ mod running;
 
 pub use running::{Finished, Part, Running};
 
-/// A program to be run at a node.
+/// A program to run on a node.
 #[derive(Clone, Debug)]
 pub struct Program {
     args: Vec<String>,
@@ -27,7 +27,7 @@ pub struct Program {
 }
 
 impl Program {
-    /// A program by its path, or by its name when it is in `/usr/bin` or `/usr/sbin`; run as [`User::Worker`].
+    /// Creates a program from a path, or from a name in `/usr/bin` or `/usr/sbin`. It runs as [`User::Worker`].
     pub fn new(program: impl Into<PathBuf>) -> Program {
         let program: PathBuf = program.into();
         let args = vec![program.to_string_lossy().into_owned()];
@@ -41,22 +41,22 @@ impl Program {
         self
     }
 
-    /// Adds a variable to the otherwise small environment.
+    /// Adds a variable to the program's otherwise minimal environment.
     #[must_use]
     pub fn env(mut self, key: &str, value: &str) -> Program {
         self.env.push((key.to_owned(), value.to_owned()));
         self
     }
 
-    /// What only asks and orders there, and is not looked at itself: it enters a container by its namespaces, since
-    /// the engine takes a third of a second for it.
+    /// Marks the program as a control command that is not itself under test. It then enters a container with `nsenter`,
+    /// because `docker exec` takes a third of a second.
     #[must_use]
     pub(super) fn command(mut self) -> Program {
         self.is_command = true;
         self
     }
 
-    /// Runs it as `user`.
+    /// Runs the program as `user`.
     #[must_use]
     pub fn user(mut self, user: User) -> Program {
         self.user = user;
@@ -64,22 +64,22 @@ impl Program {
     }
 }
 
-/// Who runs a program.
+/// The user that runs a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum User {
     /// uid 0.
     Root,
-    /// uid 1000, without any privilege.
+    /// uid 1000, an unprivileged user.
     Worker,
-    /// uid 1001, a second user without any privilege.
+    /// uid 1001, a second unprivileged user.
     Colleague,
 }
 
 impl User {
-    /// The users without privileges.
+    /// The unprivileged users.
     pub const ORDINARY: [User; 2] = [User::Worker, User::Colleague];
 
-    /// Of the user and of the group.
+    /// Returns the user's UID, which is also the GID.
     #[must_use]
     pub fn id(self) -> u32 {
         match self {
@@ -89,7 +89,7 @@ impl User {
         }
     }
 
-    /// The user's name in every node.
+    /// Returns the user's name, which is the same on every node.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -99,7 +99,7 @@ impl User {
         }
     }
 
-    /// The home directory in a node.
+    /// Returns the user's home directory on a node.
     #[must_use]
     pub fn home(self) -> &'static str {
         match self {
@@ -115,8 +115,8 @@ pub(super) fn start(node: &LabNode, program: &Program) -> Result<Running, LabErr
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let name = program.args.join(" ");
     let mut child = command.spawn().map_err(|source| run_error(&name, source))?;
-    let output = Stream::read(child.stdout.take().expect("its output is a pipe"));
-    let errors = Stream::read(child.stderr.take().expect("its errors are a pipe"));
+    let output = Stream::read(child.stdout.take().expect("stdout is piped"));
+    let errors = Stream::read(child.stderr.take().expect("stderr is piped"));
     let stdin = child.stdin.take();
     let mut running = Running { program: name, child, stdin, output, errors, pid: 0, outer_pid: 0 };
     running.pid = wait_for_pid(node, &pid_file).ok_or_else(|| running.late("started", START_PATIENCE))?;
@@ -124,7 +124,7 @@ pub(super) fn start(node: &LabNode, program: &Program) -> Result<Running, LabErr
     Ok(running)
 }
 
-/// The command that runs `program` at `node`, and the file there in which it tells its pid.
+/// Returns the command that runs `program` on `node`, and the file on the node to which it writes its PID.
 pub(super) fn command(node: &LabNode, program: &Program) -> (Command, String) {
     static STARTED: AtomicU32 = AtomicU32::new(0);
     let number = STARTED.fetch_add(1, Ordering::Relaxed);
@@ -133,7 +133,7 @@ pub(super) fn command(node: &LabNode, program: &Program) -> (Command, String) {
     command.args(["/usr/bin/env", "-i", "PATH=/usr/sbin:/usr/bin", "LANG=C.UTF-8"]);
     command.arg(format!("HOME={}", program.user.home()));
     command.args(program.env.iter().map(|(key, value)| format!("{key}={value}")));
-    // The program becomes the shell that has told its own pid.
+    // A shell writes its own PID to the file and then execs the program.
     command.args(["/bin/sh", "-c", "echo $$ >\"$0\"; exec \"$@\"", &pid_file]).args(&program.args);
     (command, pid_file)
 }
@@ -151,7 +151,7 @@ fn enter(node: &LabNode, program: &Program) -> Command {
     command
 }
 
-/// The pid that a program has told in this file; none if it does not.
+/// Waits for a program to write its PID to `file`; returns `None` on timeout.
 pub(super) fn wait_for_pid(node: &LabNode, file: &str) -> Option<u32> {
     let deadline = Instant::now() + START_PATIENCE;
     while Instant::now() < deadline {
@@ -172,7 +172,7 @@ fn run_error(program: &str, source: io::Error) -> LabError {
     LabError::Run { program: program.to_owned(), source }
 }
 
-/// Where programs tell their pids, at every node.
+/// Directory on every node in which programs write their PID files.
 pub(super) const PID_DIRECTORY: &str = "/run/lab";
 
 const START_PATIENCE: Duration = Duration::from_secs(20);

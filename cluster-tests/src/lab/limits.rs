@@ -1,4 +1,4 @@
-//! Limits of what processes of a node get of this machine, by control groups of either version.
+//! Limits the resources of a node's processes with cgroups (v1 or v2).
 
 use std::fs;
 use std::io;
@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use super::LabError;
 
-/// What is limited.
+/// A resource limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
     /// Memory, in bytes.
     Memory(u64),
-    /// Thousandths of one processor.
+    /// CPU time, in thousandths of one core.
     Cpu(u32),
-    /// Processes and threads.
+    /// Number of processes and threads.
     Pids(u32),
 }
 
-/// Processes with a limit of their own. Dropped, it lets them go and is gone.
+/// A cgroup with one limit. Dropping it moves its processes to the parent cgroup and removes it.
 #[derive(Debug)]
 pub struct Group {
     path: PathBuf,
@@ -28,10 +28,10 @@ pub struct Group {
 }
 
 impl Group {
-    /// An empty group.
+    /// Creates an empty cgroup with the given limit.
     ///
     /// # Errors
-    /// [`LabError::Group`] where the kernel has no such controller, or it may not be used.
+    /// Returns [`LabError::Group`] if the controller is missing or may not be used.
     pub fn new(limit: Limit) -> Result<Group, LabError> {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let (parent, files) = place(limit);
@@ -50,19 +50,19 @@ impl Group {
         Ok(group)
     }
 
-    /// Takes in a process, by its number here; what it starts from now on belongs to it.
+    /// Adds a process by its host PID; children that it starts afterwards are in the cgroup too.
     ///
     /// # Errors
-    /// [`LabError::Group`] when it is gone.
+    /// Returns [`LabError::Group`] if the process no longer exists.
     pub fn take(&self, pid: u32) -> Result<(), LabError> {
         let file = self.path.join(PROCESSES);
         fs::write(&file, pid.to_string()).map_err(|source| LabError::Group { path: file, source })
     }
 
-    /// Memory in use, in bytes.
+    /// Returns the cgroup's memory usage in bytes.
     ///
     /// # Errors
-    /// [`LabError::Group`] if it does not limit memory.
+    /// Returns [`LabError::Group`] if the cgroup has no memory controller.
     pub fn memory_bytes(&self) -> Result<u64, LabError> {
         let files = ["memory.usage_in_bytes", "memory.current"].map(|file| self.path.join(file));
         let file = files.into_iter().find(|file| file.exists()).unwrap_or_else(|| self.path.clone());
@@ -70,7 +70,7 @@ impl Group {
         Ok(text.trim().parse().unwrap_or(0))
     }
 
-    /// The processes in it, by their numbers here.
+    /// Returns the host PIDs of the processes in the cgroup.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
         let text = fs::read_to_string(self.path.join(PROCESSES)).unwrap_or_default();
@@ -82,10 +82,10 @@ impl Drop for Group {
     fn drop(&mut self) {
         let deadline = Instant::now() + REMOVE_PATIENCE;
         while let Err(error) = fs::remove_dir(&self.path) {
-            // One that has ended meanwhile is not moved.
+            // Moving fails harmlessly for a process that has exited in the meantime.
             self.pids().iter().for_each(|pid| drop(fs::write(self.parent.join(PROCESSES), pid.to_string())));
             if error.kind() == io::ErrorKind::NotFound || Instant::now() > deadline {
-                tracing::warn!(%error, path = %self.path.display(), "a control group is left");
+                tracing::warn!(%error, path = %self.path.display(), "could not remove the cgroup");
                 return;
             }
             thread::sleep(POLL_INTERVAL);
@@ -93,14 +93,14 @@ impl Drop for Group {
     }
 }
 
-/// Lowers a limit of the group that homing, or docker, has put a process in.
+/// Lowers a limit of the cgroup in which homing or Docker has placed process `pid`.
 ///
 /// # Errors
-/// [`LabError::Group`] when it is in no such group.
+/// Returns [`LabError::Group`] if the process is in no such cgroup.
 pub fn tighten(pid: u32, limit: Limit) -> Result<(), LabError> {
     let (root, files) = place(limit);
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-    // `8:pids:/path`, or `0::/path` for version 2.
+    // Lines look like `8:pids:/path`, or `0::/path` for cgroup v2.
     let mut paths = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
     let is_it = |controllers: &str| controllers.split(',').any(|name| root.ends_with(name));
     let path =
@@ -112,7 +112,7 @@ pub fn tighten(pid: u32, limit: Limit) -> Result<(), LabError> {
     })
 }
 
-/// The group above, and what is written into which files of the new one.
+/// Returns the parent directory for a cgroup with this limit, and the files and values that set the limit.
 fn place(limit: Limit) -> (PathBuf, Vec<(&'static str, String)>) {
     let root = Path::new(ROOT);
     let (controller, one, two) = match limit {
@@ -132,7 +132,7 @@ fn place(limit: Limit) -> (PathBuf, Vec<(&'static str, String)>) {
         }
     };
     if root.join("cgroup.controllers").exists() {
-        // Where it is enabled already this changes nothing; where it cannot be, the new group lacks the file.
+        // This has no effect if the controller is already enabled. If it fails, the new cgroup lacks the limit file.
         let _ = fs::write(root.join("cgroup.subtree_control"), format!("+{controller}"));
         return (root.to_owned(), vec![two]);
     }

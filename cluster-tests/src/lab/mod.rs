@@ -1,7 +1,9 @@
-//! Nodes that can fail: where a call executed at the wrong node gives a wrong answer.
+//! The test lab: nodes that differ from each other, so that a system call executed on the wrong node gives a wrong
+//! result.
 //!
-//! Every node has its own root, `/etc/passwd`, host name and a listener on 127.0.0.1:7 that says the node's name; on
-//! namespaces also its own clocks. Test data is written to one node and exists nowhere else.
+//! Every node has its own root, `/etc/passwd`, host name and a listener on 127.0.0.1:7 that replies with the node's
+//! name. On the namespaces backend it also has its own clocks. Test data is written to one node and exists nowhere
+//! else.
 
 mod agents;
 mod binary;
@@ -42,12 +44,12 @@ pub use terminal::Terminal;
 pub use traces::Traces;
 pub use unit::{KillMode, Unit};
 
-/// A set of nodes `n1`, `n2`... on one network; this machine is a neighbour outside the cluster.
+/// A set of nodes `n1`, `n2`... on one network. The host is on the same network but outside the cluster.
 ///
-/// Dropping it ends and removes all of it, also during a panic.
+/// Dropping the lab stops and removes everything, even during a panic.
 #[derive(Debug)]
 pub struct Lab {
-    // In the order of destruction.
+    // Fields are listed in drop order.
     nodes: Vec<LabNode>,
     image: Option<Image>,
     uplink: Uplink,
@@ -56,18 +58,18 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Makes `count` nodes on `ground`.
+    /// Creates `count` nodes on `backend`.
     ///
     /// # Errors
-    /// [`LabError`]; nothing is left then.
+    /// Returns a [`LabError`] if setup fails, and leaves nothing behind.
     pub fn new(ground: Ground, count: u8) -> Result<Lab, LabError> {
         Lab::mixed(&vec![ground; usize::from(count)])
     }
 
-    /// Makes a node on each of these grounds.
+    /// Creates one node on each of the given backends.
     ///
     /// # Errors
-    /// [`LabError`]; nothing is left then.
+    /// Returns a [`LabError`] if setup fails, and leaves nothing behind.
     pub fn mixed(grounds: &[Ground]) -> Result<Lab, LabError> {
         let switch = Switch::new()?;
         let uplink = Uplink::new(&switch)?;
@@ -80,31 +82,31 @@ impl Lab {
             let starts =
                 (1..).zip(grounds).map(|(number, &ground)| scope.spawn(move || lab.start(number, ground)));
             let starts: Vec<_> = starts.collect();
-            let nodes = starts.into_iter().map(|start| start.join().expect("starting a node does not panic"));
+            let nodes = starts.into_iter().map(|start| start.join().expect("a thread that starts a node panicked"));
             nodes.collect::<Result<_, _>>()
         })?;
         Ok(lab)
     }
 
-    /// Node `n<number>`, from 1.
+    /// Returns node `n<number>`; numbers start at 1.
     ///
     /// # Panics
-    /// If the lab has no such node.
+    /// Panics if the lab has no such node.
     #[must_use]
     pub fn node(&self, number: usize) -> &LabNode {
         &self.nodes[number - 1]
     }
 
-    /// All nodes, `n1` first.
+    /// Returns all nodes, `n1` first.
     #[must_use]
     pub fn nodes(&self) -> &[LabNode] {
         &self.nodes
     }
 
-    /// What would be left of it on this machine if it were not removed.
+    /// Returns the lab's resources on the host, so that a test can check that they are removed.
     ///
     /// # Errors
-    /// [`LabError::Process`] when a node has ended.
+    /// Returns [`LabError::Process`] if a node is no longer running.
     pub fn traces(&self) -> Result<Traces, LabError> {
         Traces::of(self)
     }
@@ -116,7 +118,7 @@ impl Lab {
     }
 }
 
-/// What nodes are made of.
+/// The technology that lab nodes are built on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ground {
     /// Network, mount, uts, ipc, pid and time namespaces.
@@ -128,7 +130,7 @@ pub enum Ground {
 }
 
 impl Ground {
-    /// As it stands in test names and in `HOMING_LAB`.
+    /// Returns the backend's name in test names and in `HOMING_LAB`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -139,10 +141,10 @@ impl Ground {
     }
 }
 
-/// The directory of the programs that cargo has built for this run, readable at the same path in every node.
+/// Returns the directory of the programs that cargo built for this run, which every node sees at the same path.
 ///
 /// # Errors
-/// [`LabError::Directory`] when this program's own path cannot be read.
+/// Returns [`LabError::Directory`] if the path of this executable cannot be read.
 pub fn programs() -> Result<PathBuf, LabError> {
     let own = std::env::current_exe().map_err(LabError::Directory)?;
     let directory = own.parent().unwrap_or(Path::new("/"));

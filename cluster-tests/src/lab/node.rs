@@ -18,7 +18,7 @@ use super::{Ground, LabError, Terminal, homing, process, programs};
 
 mod files;
 
-/// A node and what a test can do there.
+/// A lab node and the operations that a test can perform on it.
 #[derive(Debug)]
 pub struct LabNode {
     name: String,
@@ -26,18 +26,18 @@ pub struct LabNode {
     address: Address,
     entrance: Entrance,
     node: Node,
-    /// Another `homing` than the one under test.
+    /// A `homing` binary that this node uses instead of the one under test.
     program: OnceLock<PathBuf>,
 }
 
-/// How commands get into a node.
+/// The mechanism by which commands are run on a node.
 #[derive(Debug)]
 pub(super) enum Entrance {
-    /// By its namespaces.
+    /// By entering the node's namespaces.
     Namespaces,
-    /// By the engine.
+    /// With `docker exec`.
     Container(Container),
-    /// By the network.
+    /// Over the network, with `lab-shell`.
     Machine(Emulated),
 }
 
@@ -85,36 +85,36 @@ impl LabNode {
         Ok(node)
     }
 
-    /// What it is made of.
+    /// Returns the node's backend.
     #[must_use]
     pub fn ground(&self) -> Ground {
         self.ground
     }
 
-    /// `n1`, `n2`...
+    /// Returns the node's name: `n1`, `n2` and so on.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its address in the lab's network.
+    /// Returns the node's address on the lab's network.
     #[must_use]
     pub fn address(&self) -> std::net::Ipv4Addr {
         self.address.ip
     }
 
-    /// The same with the length of its network's prefix, as `ip` writes it.
+    /// Returns the node's address with its prefix length, in CIDR notation.
     #[must_use]
     pub fn network_address(&self) -> String {
         format!("{}/{}", self.address.ip, self.address.prefix)
     }
 
-    /// Runs a command there as root, which must succeed.
+    /// Runs a command on the node as root and requires it to succeed.
     ///
     /// # Errors
-    /// [`LabError::Command`] with what it said, or as [`LabNode::exec`].
+    /// Returns [`LabError::Command`] with the command's stderr if it fails; see also [`LabNode::exec`].
     pub fn run(&self, words: &[&str]) -> Result<Finished, LabError> {
-        let (name, args) = words.split_first().expect("a command has a name");
+        let (name, args) = words.split_first().expect("the command must not be empty");
         let program = Program::new(*name).args(args).user(User::Root).command();
         let finished = self.exec(&program)?.finish(COMMAND_PATIENCE)?;
         if finished.code == 0 {
@@ -124,74 +124,73 @@ impl LabNode {
         Err(LabError::Command { node: self.name.clone(), command: words.join(" "), reason })
     }
 
-    /// Its process 1, as this process sees it.
+    /// Returns the host PID of the node's PID 1.
     #[must_use]
     pub fn init_pid(&self) -> u32 {
         self.node.init_pid()
     }
 
-    /// Starts `program` there, with pipes for its standard input, output and errors.
+    /// Starts `program` on the node, with pipes for stdin, stdout and stderr.
     ///
     /// # Errors
-    /// [`LabError::Run`] or [`LabError::Late`].
+    /// Returns [`LabError::Run`] if it cannot be spawned, or [`LabError::Late`] if it does not start in time.
     pub fn exec(&self, program: &Program) -> Result<Running, LabError> {
         exec::start(self, program)
     }
 
-    /// Opens a terminal there with an interactive shell of `user`.
+    /// Opens a terminal on the node with an interactive shell of `user`.
     ///
     /// # Errors
-    /// [`LabError::Run`] or [`LabError::Late`].
+    /// Returns [`LabError::Run`] if it cannot be opened, or [`LabError::Late`] if no prompt appears in time.
     pub fn terminal(&self, user: User) -> Result<Terminal, LabError> {
         Terminal::open(self, user)
     }
 
-    /// From now on the node has this `homing`, which must lie where all nodes see it.
+    /// Makes the node use this `homing` binary from now on. Its path must be visible on all nodes.
     ///
     /// # Panics
-    /// If it has another one already.
+    /// Panics if a binary has been set already.
     pub fn play_version(&self, program: PathBuf) {
-        self.program.set(program).expect("a node has one version");
+        self.program.set(program).expect("a node's homing binary can be set only once");
     }
 
-    /// The `homing` command of this node.
+    /// Returns the path of the `homing` binary that this node uses.
     ///
     /// # Errors
-    /// As [`homing`].
+    /// See [`homing`].
     pub fn program(&self) -> Result<PathBuf, LabError> {
         self.program.get().map_or_else(homing, |program| Ok(program.clone()))
     }
 
-    /// Runs the `homing` command there as root and waits for its end.
+    /// Runs `homing` on the node as root and waits for it to exit.
     ///
     /// # Errors
-    /// As [`LabNode::exec`]; an exit code other than zero is no error here.
+    /// See [`LabNode::exec`]. A non-zero exit code is not an error.
     pub fn homing(&self, args: &[&str]) -> Result<Finished, LabError> {
         self.start_homing(args)?.finish(COMMAND_PATIENCE)
     }
 
-    /// Starts the `homing` command there as root.
+    /// Starts `homing` on the node as root.
     ///
     /// # Errors
-    /// As [`LabNode::exec`].
+    /// See [`LabNode::exec`].
     pub fn start_homing(&self, args: &[&str]) -> Result<Running, LabError> {
         self.start_homing_as(User::Root, args)
     }
 
-    /// Starts the `homing` command there as `user`.
+    /// Starts `homing` on the node as `user`.
     ///
     /// # Errors
-    /// As [`LabNode::exec`].
+    /// See [`LabNode::exec`].
     pub fn start_homing_as(&self, user: User, args: &[&str]) -> Result<Running, LabError> {
         self.exec(&Program::new(self.program()?).args(args).user(user).command())
     }
 
-    /// The bodies at this node: processes in pid namespaces below the node's own, without the inits of those.
-    ///
-    /// As this process numbers them.
+    /// Returns the host PIDs of the bodies on this node: the processes in PID namespaces nested below the node's,
+    /// except for the init of each such namespace.
     ///
     /// # Errors
-    /// [`LabError::Process`] when the node has ended.
+    /// Returns [`LabError::Process`] if the node is no longer running.
     pub fn bodies(&self) -> Result<Vec<u32>, LabError> {
         process::inner_processes(self.init_pid())
     }
@@ -200,7 +199,7 @@ impl LabNode {
         &self.entrance
     }
 
-    /// The number here of the node's process `pid`; none if it is not seen from here.
+    /// Translates a PID on the node to a host PID; `None` if the process is not visible from the host.
     pub(super) fn outer_pid(&self, pid: u32) -> Option<u32> {
         let is_seen = !matches!(self.entrance, Entrance::Machine(_));
         is_seen.then(|| process::outer_pid(self.init_pid(), pid)).flatten()
@@ -226,12 +225,12 @@ impl LabNode {
 }
 
 fn own_root(at: PathBuf) -> Result<RootSpec, LabError> {
-    // It is there already when the node was made before.
+    // The directory exists already if the node has been started before.
     fs::create_dir_all(&at).map_err(LabError::Directory)?;
     Ok(RootSpec { at, shared: vec![programs()?] })
 }
 
-/// The files by which a node is told from all others.
+/// Returns the files that distinguish a node from all others.
 fn marks(name: &str) -> Result<Vec<FileSpec>, LabError> {
     let passwd = fs::read_to_string("/etc/passwd").map_err(LabError::Directory)?;
     let ids = User::ORDINARY.map(|user| user.id().to_string());
@@ -249,10 +248,10 @@ fn marks(name: &str) -> Result<Vec<FileSpec>, LabError> {
     Ok(vec![file("/etc/passwd", lines.join("\n") + "\n"), file("/etc/hostname", format!("{name}\n"))])
 }
 
-/// How far the clocks of `n1` are ahead of this machine's, in seconds; `n2`'s are twice as far, and so on.
+/// Offset of the clocks of `n1` from the host's, in seconds; `n2` is ahead by twice as much, and so on.
 pub const CLOCK_STEP_S: i64 = 1000;
 
-/// The port of every node's 127.0.0.1 that tells the node's name.
+/// TCP port on every node's 127.0.0.1 that replies with the node's name.
 pub const NAME_PORT: u16 = 7;
 
 const COMMAND_PATIENCE: Duration = Duration::from_secs(60);

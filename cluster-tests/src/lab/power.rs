@@ -1,4 +1,4 @@
-//! Nodes that lose power, and come back with nothing but their disk.
+//! Simulates power loss: a node dies abruptly and restarts with nothing but its disk.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,13 +11,13 @@ use migration::arrive::groups;
 use super::{Lab, LabError, LabNode, kill, process};
 
 impl Lab {
-    /// Ends node `n<number>` and every process of it at once; nobody there says a word to anybody.
+    /// Kills node `n<number>` and all its processes at once, so that none can notify a peer.
     ///
     /// # Errors
-    /// [`LabError::Disk`] when what it has on disk cannot be kept, [`LabError::Late`] when it does not end.
+    /// Returns [`LabError::Disk`] if its disk cannot be saved, or [`LabError::Late`] if it does not exit in time.
     ///
     /// # Panics
-    /// If the lab has no such node.
+    /// Panics if the lab has no such node.
     pub fn power_off(&self, number: usize) -> Result<(), LabError> {
         let node = self.node(number);
         let (init, disk) = (node.init_pid(), self.disk(node));
@@ -27,23 +27,23 @@ impl Lab {
         let deadline = Instant::now() + END_PATIENCE;
         while !process::has_ended(init) {
             if Instant::now() > deadline {
-                let program = format!("process 1 of {}", node.name());
-                return Err(LabError::Late { program, what: "ended", patience: END_PATIENCE });
+                let program = format!("PID 1 of {}", node.name());
+                return Err(LabError::Late { program, what: "exited", patience: END_PATIENCE });
             }
             thread::sleep(POLL_INTERVAL);
         }
-        // A machine's control groups are gone with its power; these are in the tree of this one.
+        // A real machine loses its cgroups with its power, but this node's cgroups are in the host's tree.
         groups::sweep();
         Ok(())
     }
 
-    /// Starts a node that has lost power, at its address and with its disk. Its agent has yet to be started.
+    /// Restarts a powered-off node with its old address and disk. The caller must start its agent.
     ///
     /// # Errors
-    /// As [`Lab::new`], and [`LabError::Disk`].
+    /// Fails like [`Lab::new`], or with [`LabError::Disk`] if the disk cannot be restored.
     ///
     /// # Panics
-    /// If the lab has no such node.
+    /// Panics if the lab has no such node.
     pub fn power_on(&mut self, number: u8) -> Result<(), LabError> {
         let ground = self.node(usize::from(number)).ground();
         let node = self.start(number, ground)?;
@@ -53,13 +53,13 @@ impl Lab {
         Ok(())
     }
 
-    /// Where a node's disk is kept meanwhile.
+    /// Returns the directory that holds a node's disk while the node is powered off.
     fn disk(&self, node: &LabNode) -> PathBuf {
         self.directory.path().join(format!("{}-disk", node.name()))
     }
 }
 
-/// Copies what is in a directory, with owners and modes.
+/// Copies a directory's contents, preserving owners and modes.
 fn copy(node: &LabNode, from: PathBuf, to: &PathBuf) -> Result<(), LabError> {
     let copied = Command::new("cp").arg("-aT").arg(from).arg(to).output();
     let failed = |reason: String| LabError::Disk { node: node.name().to_owned(), reason };
@@ -70,7 +70,7 @@ fn copy(node: &LabNode, from: PathBuf, to: &PathBuf) -> Result<(), LabError> {
     Err(failed(String::from_utf8_lossy(&copied.stderr).trim().to_owned()))
 }
 
-/// What survives: who the node is. Its run directory does not.
+/// The directory that survives a power loss. It holds the node's identity; the run directory is lost.
 const DISK: &str = "/var/lib";
 
 const END_PATIENCE: Duration = Duration::from_secs(10);

@@ -1,4 +1,4 @@
-//! What `/proc` says about processes of nodes, from this process's own pid namespace.
+//! Inspects the processes of lab nodes through the host's `/proc`. All PIDs are host PIDs unless stated otherwise.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,34 +11,34 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::LabError;
 
-/// What a process has used.
+/// Resource usage of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
     /// Resident memory in KiB.
     pub resident_kib: u64,
     /// CPU time of all threads.
     pub own: Ticks,
-    /// CPU time of its children that have ended and been waited for, and of theirs.
+    /// CPU time of the process's reaped children and their reaped descendants.
     pub reaped: Ticks,
 }
 
 /// CPU time in clock ticks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ticks {
-    /// In user mode.
+    /// Time in user mode.
     pub user: u64,
-    /// In the kernel.
+    /// Time in the kernel.
     pub system: u64,
 }
 
 impl Ticks {
-    /// In user mode and in the kernel.
+    /// Returns the sum of user and system time.
     #[must_use]
     pub fn all(self) -> u64 {
         self.user + self.system
     }
 
-    /// What was gained since `before`; nothing where what was counted then is gone.
+    /// Returns the increase since `before`, saturating at zero if a counted process has disappeared.
     #[must_use]
     pub fn since(self, before: Ticks) -> Ticks {
         Ticks {
@@ -62,10 +62,10 @@ impl Sum for Ticks {
     }
 }
 
-/// Reads the usage of a process by its number here.
+/// Reads the resource usage of a process by its host PID.
 ///
 /// # Errors
-/// [`LabError::Process`] when it is gone.
+/// Returns [`LabError::Process`] if the process no longer exists.
 pub fn usage(pid: u32) -> Result<Usage, LabError> {
     let failed = |source| LabError::Process { pid, source };
     let stat = Stat::read(pid).map_err(failed)?;
@@ -76,12 +76,12 @@ pub fn usage(pid: u32) -> Result<Usage, LabError> {
     let own = Ticks { user: ticks(USER_TICKS)?, system: ticks(SYSTEM_TICKS)? };
     let reaped = Ticks { user: ticks(REAPED_USER_TICKS)?, system: ticks(REAPED_SYSTEM_TICKS)? };
     let resident_kib = status_field(pid, "VmRSS:").map_err(failed)?;
-    // A zombie has no memory and no such line.
+    // A zombie has no memory, and so no `VmRSS` line.
     let resident_kib = resident_kib.first().and_then(|kib| kib.parse().ok()).unwrap_or(0);
     Ok(Usage { resident_kib, own, reaped })
 }
 
-/// CPU time of process `leader` and of all that it has started.
+/// Returns the CPU time of process `leader` and all its descendants.
 pub(super) fn descendants_ticks(leader: u32) -> Ticks {
     let stats = all_processes().into_iter().filter_map(|pid| Some((pid, Stat::read(pid).ok()?.parent()?)));
     let stats: Vec<(u32, u32)> = stats.collect();
@@ -94,28 +94,28 @@ pub(super) fn descendants_ticks(leader: u32) -> Ticks {
     family.into_iter().filter_map(|pid| usage(pid).ok()).map(|usage| usage.own + usage.reaped).sum()
 }
 
-/// CPU time of all processes that have ever been in the pid namespace of process `body`.
+/// Returns the CPU time of all processes that have ever run in the PID namespace of process `body`.
 ///
-/// Children there whose parent does not wait for them are waited for by process 1.
+/// Exited orphans are included, because the namespace's PID 1 reaps them.
 pub(super) fn namespace_ticks(body: u32) -> Ticks {
     let Ok(namespace) = pid_namespace(body) else { return Ticks::default() };
     let there = all_processes().into_iter().filter(|pid| pid_namespace(*pid).is_ok_and(|of| of == namespace));
     there.filter_map(|pid| usage(pid).ok()).map(|usage| usage.own + usage.reaped).sum()
 }
 
-/// The child of process `parent` that runs a program of this name.
+/// Returns the child of process `parent` that runs a program of this name.
 pub(super) fn child(parent: u32, program: &str) -> Option<u32> {
     all_processes().into_iter().find(|&pid| {
         Stat::read(pid).is_ok_and(|stat| stat.parent() == Some(parent) && stat.program() == Some(program))
     })
 }
 
-/// True when a process has ended, whether or not its parent knows it yet.
+/// Returns whether a process has exited, even if it has not been reaped yet.
 pub(super) fn has_ended(pid: u32) -> bool {
     Stat::read(pid).map_or(true, |stat| stat.field(STATE) == Some("Z"))
 }
 
-/// The number here of the process that is `pid` in the pid namespace of process `init`.
+/// Returns the host PID of the process that is `pid` in the PID namespace of process `init`.
 pub(super) fn outer_pid(init: u32, pid: u32) -> Option<u32> {
     let namespace = pid_namespace(init).ok()?;
     let pid_there = pid.to_string();
@@ -125,15 +125,15 @@ pub(super) fn outer_pid(init: u32, pid: u32) -> Option<u32> {
     })
 }
 
-/// The number of process `pid` in the innermost pid namespace that it is in.
+/// Returns the PID of process `pid` in its innermost PID namespace.
 pub(super) fn inner_pid(pid: u32) -> Option<u32> {
     numbers(pid).last()?.parse().ok()
 }
 
-/// Processes in the pid namespace of process `init` and in those below it.
+/// Returns the processes in the PID namespace of process `init` and in all namespaces nested below it.
 pub(super) fn below(init: u32) -> Result<Vec<u32>, LabError> {
     let own = pid_namespace(init).map_err(|source| LabError::Process { pid: init, source })?;
-    // The node's own `/proc` shows its processes and those of namespaces below its own, and no others.
+    // The node's own `/proc` shows exactly its processes and those of nested namespaces.
     let visible = PathBuf::from(format!("/proc/{init}/root/proc"));
     let seen = processes_of(&visible).into_iter();
     let mut namespaces: BTreeSet<PathBuf> =
@@ -143,8 +143,8 @@ pub(super) fn below(init: u32) -> Result<Vec<u32>, LabError> {
     Ok(all_processes().into_iter().filter(is_below).collect())
 }
 
-/// Processes in pid namespaces below that of process `init`, without those that are process 1 there, and the one that an agent
-/// builds for a trial: on a busy machine that comes long after its start.
+/// Returns the processes in PID namespaces nested below that of `init`. Excludes each namespace's PID 1 and the body of
+/// the agent's trial migration, which on a busy machine may appear long after the agent has started.
 pub(super) fn inner_processes(init: u32) -> Result<Vec<u32>, LabError> {
     let own = pid_namespace(init).map_err(|source| LabError::Process { pid: init, source })?;
     let is_inner = |&pid: &u32| {
@@ -163,40 +163,40 @@ fn is_of_trial(pid: u32) -> bool {
     })
 }
 
-/// True if a process stands still by SIGSTOP.
+/// Returns whether a process is stopped by SIGSTOP.
 #[must_use]
 pub fn is_suspended(pid: u32) -> bool {
     Stat::read(pid).is_ok_and(|stat| stat.field(STATE) == Some("T"))
 }
 
-/// Ends a process by SIGKILL, by its number here, if it is still there.
+/// Sends SIGKILL to a host PID, if the process still exists.
 pub fn kill(pid: u32) {
     signal(pid, Signal::KILL);
 }
 
-/// Stops a process until [`resume`], by its number here, if it is still there.
+/// Sends SIGSTOP to a host PID, if the process still exists; [`resume`] continues it.
 pub fn suspend(pid: u32) {
     signal(pid, Signal::STOP);
 }
 
-/// Lets a process go on, by its number here, if it is still there.
+/// Sends SIGCONT to a host PID, if the process still exists.
 pub fn resume(pid: u32) {
     signal(pid, Signal::CONT);
 }
 
 fn signal(pid: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
-        // It may have ended by itself in the meantime.
+        // The process may have exited in the meantime.
         let _ = kill_process(pid, signal);
     }
 }
 
-/// The pid namespace of a process, as the kernel names it.
+/// Returns the target of the process's `/proc/PID/ns/pid` link, which identifies its PID namespace.
 pub(super) fn pid_namespace(pid: u32) -> io::Result<PathBuf> {
     fs::read_link(format!("/proc/{pid}/ns/pid"))
 }
 
-/// All processes that are visible here.
+/// Returns the PIDs of all processes that are visible on the host.
 pub(super) fn all_processes() -> Vec<u32> {
     processes_of(Path::new("/proc"))
 }
@@ -206,7 +206,7 @@ fn processes_of(proc: &Path) -> Vec<u32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
-/// `/proc/PID/stat`.
+/// The contents of `/proc/PID/stat`.
 struct Stat(String);
 
 impl Stat {
@@ -214,9 +214,9 @@ impl Stat {
         fs::read_to_string(format!("/proc/{pid}/stat")).map(Stat)
     }
 
-    /// A field by its number in the manual, from [`STATE`] on.
+    /// Returns a field by its number in proc(5), which must be at least [`STATE`].
     fn field(&self, number: usize) -> Option<&str> {
-        // The program's name may hold spaces and brackets; what follows its last bracket does not.
+        // The command name may contain spaces and parentheses, so split after the last `)`.
         self.0.rsplit_once(')')?.1.split_whitespace().nth(number - STATE)
     }
 
@@ -229,7 +229,7 @@ impl Stat {
     }
 }
 
-/// The numbers of a process, from this process's namespace inwards.
+/// Returns the PIDs of a process in each of its namespaces, from the host's inwards.
 fn numbers(pid: u32) -> Vec<String> {
     status_field(pid, "NSpid:").unwrap_or_default()
 }

@@ -1,35 +1,36 @@
-//! The proof that a family is away, taken from outside homing.
+//! Verifies from outside homing that a family really runs on a guest.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::{LabError, LabNode, Ticks, process, usage};
 
-/// A proven stay: the process at home neither holds memory nor computes, and its family at the guest does compute.
+/// Evidence of a stay on a guest: the deputy neither holds memory nor uses CPU, while the family on the guest computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stay {
-    /// The body, as this process numbers it.
+    /// Host PID of the body.
     pub body: u32,
-    /// Resident memory of the process at home, in KiB.
+    /// Resident memory of the deputy, in KiB.
     pub home_resident_kib: u64,
-    /// User time that the family gained while the process at home stood still, in clock ticks.
+    /// User time that the family used while the deputy was idle, in clock ticks.
     pub gained_ticks: u64,
-    /// User time that the process at home was given meanwhile, in clock ticks: what [`Stay::prove`] takes for none.
+    /// User time charged to the deputy in the same interval, in clock ticks; small enough for [`Stay::verify`] to
+    /// ignore.
     pub home_gained_ticks: u64,
 }
 
 impl Stay {
-    /// Proves that the process numbered `home` here has its body at `guest`.
+    /// Verifies that the process with host PID `home` has its body on `guest`.
     ///
     /// # Errors
-    /// [`LabError::NotAway`] when there is no body of that number at `guest`, when the process at home holds more than
-    /// [`HOME_RESIDENT_KIB_MAX`] for longer than two seconds, or when for `patience` it does not stand still while a
-    /// body that should compute does so.
+    /// Returns [`LabError::NotAway`] if `guest` has no body with the same PID, if the deputy holds more than
+    /// [`HOME_RESIDENT_KIB_MAX`] for longer than two seconds, or if within `timeout` there is no interval in which the
+    /// deputy is idle and a CPU-bound body computes.
     pub fn prove(home: u32, guest: &LabNode, work: Work, patience: Duration) -> Result<Stay, LabError> {
         let not_away = |reason: String| LabError::NotAway { reason };
         let number = process::inner_pid(home);
         let body = guest.bodies()?.into_iter().find(|&body| process::inner_pid(body) == number);
-        let body = body.ok_or_else(|| not_away(format!("no body {number:?} at {}", guest.name())))?;
+        let body = body.ok_or_else(|| not_away(format!("no body with PID {number:?} on {}", guest.name())))?;
         let arrived = Instant::now();
         let deadline = arrived + patience;
         let (mut started, mut before) = (Instant::now(), ticks(home, body)?);
@@ -40,7 +41,7 @@ impl Stay {
                 continue;
             }
             if home_resident_kib > HOME_RESIDENT_KIB_MAX {
-                return Err(not_away(format!("process {home} at home holds {home_resident_kib} KiB")));
+                return Err(not_away(format!("process {home} at home still holds {home_resident_kib} KiB")));
             }
             let now = ticks(home, body)?;
             let (home_gained, gained) = (now.0.since(before.0).user, now.1.since(before.1).user);
@@ -54,8 +55,8 @@ impl Stay {
                 });
             }
             if Instant::now() > deadline {
-                let gains = format!("process {home} at home gained {home_gained} ticks, the family {gained}");
-                return Err(not_away(format!("{gains}, in {:?} to {patience:?}", started.elapsed())));
+                let gains = format!("process {home} at home used {home_gained} ticks and the family {gained}");
+                return Err(not_away(format!("{gains}, in an interval of {:?} (timeout {patience:?})", started.elapsed())));
             }
             if !stands_still && started.elapsed() >= INTERVAL_MAX {
                 (started, before) = (Instant::now(), now);
@@ -64,24 +65,24 @@ impl Stay {
         }
     }
 
-    /// CPU time that the family has spent at the guest so far; nothing once it has left.
+    /// Returns the CPU time that the family has used on the guest so far; zero once it has left.
     #[must_use]
     pub fn away_ticks(&self) -> Ticks {
         process::namespace_ticks(self.body)
     }
 }
 
-/// Of the process at home, and of the family at the guest.
+/// Returns the CPU time of the deputy and that of the family on the guest.
 fn ticks(home: u32, body: u32) -> Result<(Ticks, Ticks), LabError> {
     Ok((usage(home)?.own, process::namespace_ticks(body)))
 }
 
-/// What a program does most of the time.
+/// Whether a program mostly computes or mostly waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// It or a child of it computes: a stay shows in the CPU time of the family.
+    /// The program or a child is CPU-bound, so a stay is verified by the family's CPU time.
     Computes,
-    /// It waits: a stay shows in where its memory is.
+    /// The program mostly waits, so a stay is verified only by where its memory is.
     Waits,
 }
 
@@ -94,23 +95,24 @@ impl Work {
     }
 }
 
-/// What a process at home may hold while its body is away.
+/// Maximum resident memory of a deputy while its body is away, in KiB.
 pub const HOME_RESIDENT_KIB_MAX: u64 = 1024;
 
-/// Large memory is given back bit by bit, for a while after the body runs elsewhere.
+/// Time allowed for the deputy to release its memory, which it does gradually after the body has started elsewhere.
 const GIVE_BACK_MAX: Duration = Duration::from_secs(2);
 
-/// The kernel gives a whole tick of user time to whoever runs when its timer strikes, also to a shadow thread on its
-/// way into a call: so much of it is none.
+/// Ticks of deputy user time that count as none. The kernel charges a whole tick to whichever thread runs when the
+/// timer fires, including a shadow thread that is about to make a system call.
 const HOME_TICKS_MAX: u64 = 2;
 
-/// A family that calls and forks all the time has its shadow threads hit by the timer more often.
+/// The deputy may use one more tick per this many family ticks, because frequent calls and forks make the timer hit
+/// shadow threads more often.
 const FAMILY_TICKS_PER_HOME_TICK: u64 = 10;
 
-/// For how long the process at home is watched at least.
+/// Minimum time for which the deputy is observed.
 const STAND_STILL_MIN: Duration = Duration::from_millis(50);
 
-/// If the process at home has not stood still for so long, another interval is looked at.
+/// If the deputy was not idle over an interval of this length, a new interval is started.
 const INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);

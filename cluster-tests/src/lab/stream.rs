@@ -1,11 +1,11 @@
-//! Pipes that are read while somebody waits for what they give.
+//! Reads a pipe in the background, so that a test can wait for its contents.
 
 use std::io::Read;
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// What a pipe has given so far, read by a thread that ends with the pipe.
+/// The data read from a pipe so far, collected by a thread that exits at end of file.
 #[derive(Debug)]
 pub(super) struct Stream {
     shared: Arc<(Mutex<Content>, Condvar)>,
@@ -25,7 +25,7 @@ impl Stream {
             let mut buffer = vec![0; 64 * 1024];
             loop {
                 let count = pipe.read(&mut buffer).unwrap_or(0);
-                let mut content = writer.0.lock().expect("no reader of it panics");
+                let mut content = writer.0.lock().expect("the mutex is not poisoned");
                 content.bytes.extend_from_slice(&buffer[..count]);
                 content.ended = count == 0;
                 writer.1.notify_all();
@@ -39,7 +39,7 @@ impl Stream {
 
     pub(super) fn wait(&self, patience: Duration, condition: impl Fn(&[u8]) -> bool) -> bool {
         self.wait_until(Instant::now() + patience, |content| condition(&content.bytes) || content.ended);
-        condition(&self.shared.0.lock().expect("no reader of it panics").bytes)
+        condition(&self.shared.0.lock().expect("the mutex is not poisoned").bytes)
     }
 
     pub(super) fn wait_end(&self, deadline: Instant) -> bool {
@@ -48,16 +48,16 @@ impl Stream {
 
     fn wait_until(&self, deadline: Instant, condition: impl Fn(&Content) -> bool) -> bool {
         let patience = deadline.saturating_duration_since(Instant::now());
-        let content = self.shared.0.lock().expect("no reader of it panics");
+        let content = self.shared.0.lock().expect("the mutex is not poisoned");
         let waited = self.shared.1.wait_timeout_while(content, patience, |content| !condition(content));
-        !waited.expect("no reader of it panics").1.timed_out()
+        !waited.expect("the mutex is not poisoned").1.timed_out()
     }
 
     pub(super) fn so_far(&self) -> Vec<u8> {
-        self.shared.0.lock().expect("no reader of it panics").bytes.clone()
+        self.shared.0.lock().expect("the mutex is not poisoned").bytes.clone()
     }
 
     pub(super) fn take(&self) -> Vec<u8> {
-        std::mem::take(&mut self.shared.0.lock().expect("no reader of it panics").bytes)
+        std::mem::take(&mut self.shared.0.lock().expect("the mutex is not poisoned").bytes)
     }
 }

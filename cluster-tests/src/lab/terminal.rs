@@ -1,4 +1,4 @@
-//! An interactive shell at a node, on a terminal of its own.
+//! An interactive shell on a lab node, on its own pseudoterminal.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -17,20 +17,20 @@ use super::exec::{self, Part, Program, User};
 use super::stream::Stream;
 use super::{LabError, LabNode, process};
 
-/// An interactive `bash` with job control, as one would type at; it is killed when dropped.
+/// An interactive `bash` with job control that a test can type into; killed when dropped.
 #[derive(Debug)]
 pub struct Terminal {
     keyboard: File,
     is_open: Arc<AtomicBool>,
     screen: Stream,
-    /// How much of what it shows has been read, line feeds without their carriage returns.
+    /// Length of the output consumed so far, not counting carriage returns.
     read_chars: usize,
     child: Child,
     shell: Part,
 }
 
 impl Terminal {
-    /// Opens a terminal of 80x24 at `node` and waits for the shell's prompt.
+    /// Opens an 80x24 terminal on `node` and waits for the shell's prompt.
     pub(super) fn open(node: &LabNode, user: User) -> Result<Terminal, LabError> {
         let failed = |source| LabError::Run { program: "a terminal".into(), source };
         let (keyboard, line) = pair().map_err(failed)?;
@@ -40,7 +40,7 @@ impl Terminal {
         let (mut command, pid_file) = exec::command(node, &shell);
         let end = || line.try_clone().map_err(failed);
         let child = command.stdin(end()?).stdout(end()?).stderr(end()?).spawn().map_err(failed)?;
-        // The terminal ends with the last program that has it.
+        // Close our copies of the slave, so that the terminal hangs up when its last program exits.
         drop((command, line));
         let is_open = Arc::new(AtomicBool::new(true));
         let output = Output { master: keyboard.try_clone().map_err(failed)?, is_open: Arc::clone(&is_open) };
@@ -50,44 +50,44 @@ impl Terminal {
         let told = exec::wait_for_pid(node, &pid_file);
         let part = told.and_then(|pid| Some(Part { pid, outer_pid: node.outer_pid(pid)? }));
         terminal.shell = part.ok_or_else(|| late("a shell on a terminal".into(), "started"))?;
-        terminal.wait_prompt().map_err(|shown| late(shown, "prompted"))?;
+        terminal.wait_prompt().map_err(|shown| late(shown, "shown a prompt"))?;
         Ok(terminal)
     }
 
-    /// Types a line and waits for the next prompt; what was written in between, without the echo of the line.
+    /// Types a line, waits for the next prompt and returns the output in between, without the echoed line.
     ///
     /// # Errors
-    /// What the terminal shows when the prompt does not come.
+    /// Returns the terminal's contents if the prompt does not appear.
     pub fn run(&mut self, line: &str) -> Result<String, String> {
         self.begin(line);
         let shown = self.wait_prompt()?;
         Ok(shown.split_once('\n').map_or_else(String::new, |(_, rest)| rest.to_owned()))
     }
 
-    /// Types a line and does not wait for its end.
+    /// Types a line without waiting for the command to finish.
     pub fn begin(&mut self, line: &str) {
         self.press(line);
         self.press("\n");
     }
 
-    /// Presses keys; a control key is its control character.
+    /// Presses keys; a control key is given as its control character.
     pub fn press(&mut self, keys: &str) {
-        // A terminal that is gone shows nothing any more, which is noticed.
+        // A write error can be ignored: a closed terminal produces no output, which the next wait detects.
         let _ = self.keyboard.write_all(keys.as_bytes());
     }
 
-    /// Waits for the next prompt; what was written up to it.
+    /// Waits for the next prompt and returns the output before it.
     ///
     /// # Errors
-    /// What the terminal shows when it does not come.
+    /// Returns the terminal's contents if the prompt does not appear.
     pub fn wait_prompt(&mut self) -> Result<String, String> {
         self.wait_text(PROMPT)
     }
 
-    /// Waits for these words; what was written up to them.
+    /// Waits for `text` and returns the output before it.
     ///
     /// # Errors
-    /// What the terminal shows when they do not come.
+    /// Returns the terminal's contents if the text does not appear.
     pub fn wait_text(&mut self, words: &str) -> Result<String, String> {
         let start = self.read_chars;
         let find = |bytes: &[u8]| {
@@ -97,34 +97,34 @@ impl Terminal {
         };
         self.screen.wait(PATIENCE, |bytes| find(bytes).0.is_some());
         let (at, shown) = find(&self.screen.so_far());
-        let Some(at) = at else { return Err(format!("no `{words}` on the terminal: {shown}")) };
+        let Some(at) = at else { return Err(format!("`{words}` did not appear on the terminal: {shown}")) };
         self.read_chars = start + at + words.len();
         Ok(shown[start..start + at].to_owned())
     }
 
-    /// The shell.
+    /// Returns the shell's process.
     #[must_use]
     pub fn shell(&self) -> Part {
         self.shell
     }
 
-    /// Gives the terminal another size.
+    /// Resizes the terminal.
     ///
     /// # Errors
-    /// When the terminal is gone.
+    /// Fails if the terminal is closed.
     pub fn resize(&self, rows: u16, columns: u16) -> io::Result<()> {
         let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         Ok(tcsetwinsize(&self.keyboard, size)?)
     }
 
-    /// Closes it, as one does with its window, and waits for the shell's end.
+    /// Hangs up the terminal, like closing its window, and waits for the shell to exit.
     ///
     /// # Errors
-    /// When the shell cannot be waited for.
+    /// Fails if waiting for the shell fails.
     pub fn hang_up(mut self) -> io::Result<()> {
         self.is_open.store(false, Ordering::Relaxed);
         self.screen.wait_end(Instant::now() + PATIENCE);
-        // The last descriptor of the keyboard's side is this one.
+        // This is the last descriptor of the master side, so closing it causes the hangup.
         let nowhere = File::open("/dev/null")?;
         drop(std::mem::replace(&mut self.keyboard, nowhere));
         self.child.wait().map(drop)
@@ -140,7 +140,7 @@ impl Drop for Terminal {
     }
 }
 
-/// What programs write to the terminal, until it is closed.
+/// Reader for the terminal's output, which reports end of file once the terminal is closed.
 struct Output {
     master: File,
     is_open: Arc<AtomicBool>,
@@ -172,9 +172,9 @@ fn late(program: String, what: &'static str) -> LabError {
     LabError::Late { program, what, patience: PATIENCE }
 }
 
-/// What the shell says when it waits for a line.
+/// The shell's prompt.
 const PROMPT: &str = "ready> ";
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Between two looks whether the terminal was closed, in nanoseconds.
+/// Interval between checks of whether the terminal was closed, in nanoseconds.
 const LOOK_NS: i64 = 20_000_000;

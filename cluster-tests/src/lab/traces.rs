@@ -1,4 +1,4 @@
-//! What a lab puts on this machine, to show afterwards that nothing of it is left.
+//! Records the resources that a lab creates on the host, to check afterwards that none is left.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::node::Entrance;
 use super::{Lab, LabError, containers, process};
 
-/// The lab's namespaces, interface, mounts, containers and directory, by name.
+/// The names of a lab's namespaces, network interface, mounts, containers and directory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Traces {
     pid_namespaces: BTreeSet<PathBuf>,
@@ -39,7 +39,7 @@ impl Traces {
         })
     }
 
-    /// What there is of it on this machine now, one line each.
+    /// Lists the resources that currently exist on the host, one per line.
     #[must_use]
     pub fn found(&self) -> Vec<String> {
         let in_lab = |pid: &u32| {
@@ -60,13 +60,13 @@ impl Traces {
         processes.chain(links).chain(mounts).chain(known).chain(files).collect()
     }
 
-    /// The lab's directory on this machine.
+    /// Returns the lab's directory on the host.
     #[must_use]
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// What is still there after `patience`; returns as soon as nothing is.
+    /// Waits up to `timeout` for all resources to disappear, and returns those that remain.
     #[must_use]
     pub fn left_after(&self, patience: Duration) -> Vec<String> {
         let deadline = Instant::now() + patience;

@@ -1,4 +1,4 @@
-//! A service as a manager such as systemd keeps it: in a control group of its own, by which it is ended.
+//! Emulates a systemd service: its processes are tracked in a cgroup and killed through it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,17 +10,17 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::{LabError, process};
 
-/// Whom a manager ends with a service, as in systemd.kill(5).
+/// Which processes are killed when the service stops, as in systemd.kill(5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KillMode {
-    /// All processes of its group: what managers do unless they are told otherwise.
+    /// All processes in the service's cgroup, which is systemd's default.
     ControlGroup,
-    /// Its main process alone.
+    /// Only the main process.
     Process,
 }
 
-/// The control groups of one service, in each tree by which managers know processes. Dropped, they are gone, with the slice
-/// that they are in.
+/// The cgroups of one service, one in each hierarchy that systemd tracks processes in. Dropping the unit removes them
+/// and their slices.
 #[derive(Debug)]
 pub struct Unit {
     slices: Vec<PathBuf>,
@@ -28,10 +28,10 @@ pub struct Unit {
 }
 
 impl Unit {
-    /// One without a process.
+    /// Creates a service without processes.
     ///
     /// # Errors
-    /// [`LabError::Group`] where no group can be made.
+    /// Returns [`LabError::Group`] if a cgroup cannot be created.
     pub fn new(mode: KillMode) -> Result<Unit, LabError> {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let name =
@@ -44,10 +44,10 @@ impl Unit {
         Ok(unit)
     }
 
-    /// Takes in a process, by its number here; what it starts from now on belongs to it.
+    /// Adds a process by its host PID; children that it starts afterwards belong to the service too.
     ///
     /// # Errors
-    /// [`LabError::Group`] when it is gone.
+    /// Returns [`LabError::Group`] if the process no longer exists.
     pub fn take(&self, pid: u32) -> Result<(), LabError> {
         self.groups().try_for_each(|group| {
             let file = group.join(PROCESSES);
@@ -55,10 +55,10 @@ impl Unit {
         })
     }
 
-    /// Ends the service as systemd does: a request first, then SIGKILL for who does not follow it.
+    /// Stops the service as systemd does: SIGTERM first, then SIGKILL for the processes that remain.
     ///
     /// # Errors
-    /// [`LabError::Late`] when not even that ends it.
+    /// Returns [`LabError::Late`] if processes survive even SIGKILL.
     pub fn stop(&self, main: u32) -> Result<(), LabError> {
         let targets = || match self.mode {
             KillMode::ControlGroup => self.pids(),
@@ -68,7 +68,7 @@ impl Unit {
             let deadline = Instant::now() + STOP_PATIENCE;
             for target in targets() {
                 let target = i32::try_from(target).ok().and_then(Pid::from_raw);
-                // One that has ended meanwhile needs no signal.
+                // A process that has exited in the meantime needs no signal.
                 let _ = target.map(|target| kill_process(target, signal));
             }
             while Instant::now() < deadline {
@@ -78,10 +78,10 @@ impl Unit {
                 thread::sleep(POLL_INTERVAL);
             }
         }
-        Err(LabError::Late { program: "a service".into(), what: "ended", patience: 2 * STOP_PATIENCE })
+        Err(LabError::Late { program: "a service".into(), what: "exited", patience: 2 * STOP_PATIENCE })
     }
 
-    /// The processes in it, by their numbers here.
+    /// Returns the host PIDs of the service's processes.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
         let texts = self.groups().map(|group| fs::read_to_string(group.join(PROCESSES)).unwrap_or_default());
@@ -107,7 +107,7 @@ impl Drop for Unit {
                 for group in inner().filter(|path| path.is_dir()) {
                     let left = fs::read_to_string(group.join(PROCESSES)).unwrap_or_default();
                     let root = slice.parent().unwrap_or(slice).join(PROCESSES);
-                    // One that has ended meanwhile is not moved.
+                    // Moving fails harmlessly for a process that has exited in the meantime.
                     left.lines().for_each(|pid| drop(fs::write(&root, pid)));
                     let _ = fs::remove_dir(group);
                 }
@@ -118,7 +118,7 @@ impl Drop for Unit {
     }
 }
 
-/// Where systemd has them: in version 1, in what it has of version 2 beside that, and in version 2 alone.
+/// Roots of systemd's cgroup hierarchies: v1, the v2 part of hybrid mode, and pure v2.
 const TREES: [&str; 3] = ["/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
 const PROCESSES: &str = "cgroup.procs";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -1,32 +1,34 @@
-//! Programs whose sources are a directory below `programs`.
+//! Test programs that are built from a directory of sources below `programs`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::{ProgramError, gcc, succeed};
 
-/// The one that plays programs from seeds, compiled into `directory`; its `main.c` has the usage.
+/// Compiles into `directory` the program that runs system call sequences generated from seeds. Its `main.c` has the
+/// usage.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Returns a [`ProgramError`] if compilation fails.
 pub fn generated(directory: &Path) -> Result<PathBuf, ProgramError> {
     build("generated", "-O2", directory)
 }
 
-/// The one that changes its address space as seeds dictate, compiled into `directory`; its `main.c` has the usage.
+/// Compiles into `directory` the program that makes seeded random changes to its address space. Its `main.c` has the
+/// usage.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Returns a [`ProgramError`] if compilation fails.
 pub fn address_space(directory: &Path) -> Result<PathBuf, ProgramError> {
     build("address_space", "-O1", directory)
 }
 
-/// The one that plays the case that its argument names, compiled into `directory`.
+/// Compiles into `directory` the program that runs the transparency test case named by its argument.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Returns a [`ProgramError`] if compilation fails.
 pub fn transparency(directory: &Path) -> Result<PathBuf, ProgramError> {
-    // Each test compiles it anew.
+    // Skip optimisation, because every test compiles this program again.
     build("transparency", "-O0", directory)
 }
 
@@ -41,6 +43,6 @@ fn build(name: &'static str, optimisation: &str, directory: &Path) -> Result<Pat
         .filter(|path| path.extension().is_some_and(|ext| ext == "c"));
     let mut files: Vec<_> = files.collect();
     files.sort();
-    let (first, rest) = files.split_first().ok_or(ProgramError::Run { name, reason: "no source".into() })?;
+    let (first, rest) = files.split_first().ok_or(ProgramError::Run { name, reason: "no C source files".into() })?;
     succeed("gcc", name, gcc("-pie", &program, first).arg(optimisation).args(rest)).map(|()| program)
 }

@@ -1,30 +1,30 @@
-//! Programs that write one line after the other until they are told that it is enough: `programs/lines/*`.
+//! The programs in `programs/lines/*`, which write numbered lines until they are asked to stop.
 //!
-//! What a line says depends on its number alone, so however long such a program has worked and wherever, it must have
-//! written what it writes elsewhere when it is asked for as many lines.
+//! The content of a line depends only on its number. So wherever and however long such a program has run, its output
+//! must equal that of a native run with the same number of lines.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::{ProgramError, gcc, go, succeed};
 
-/// One of them. What it does beside is in its source.
+/// A line-writing program. Its source says what else it does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinesProgram {
-    /// Perl that reads clocks.
+    /// A Perl script that reads clocks.
     Clock,
-    /// Python with threads.
+    /// A Python script with threads.
     Threads,
-    /// A shell with pipes.
+    /// A shell script with pipes.
     Pipes,
-    /// Go.
+    /// A Go program.
     Routines,
-    /// Static C that is always in what the kernel lends to programs.
+    /// A static C program that spends its time in the vDSO.
     Vdso,
 }
 
 impl LinesProgram {
-    /// All of them.
+    /// All line-writing programs.
     pub const ALL: [LinesProgram; 5] = [
         LinesProgram::Clock,
         LinesProgram::Threads,
@@ -33,7 +33,7 @@ impl LinesProgram {
         LinesProgram::Vdso,
     ];
 
-    /// The name of its source.
+    /// Returns the name of the source file.
     #[must_use]
     pub fn file(self) -> &'static str {
         match self {
@@ -45,7 +45,7 @@ impl LinesProgram {
         }
     }
 
-    /// What runs its source; nothing if that is compiled.
+    /// Returns the interpreter of a script, or `None` for a compiled program.
     #[must_use]
     pub fn interpreter(self) -> Option<&'static str> {
         match self {
@@ -56,10 +56,10 @@ impl LinesProgram {
         }
     }
 
-    /// The file to run, compiled into `directory` if it has to be.
+    /// Returns the file to run, compiling it into `directory` if necessary.
     ///
     /// # Errors
-    /// [`ProgramError`].
+    /// Returns a [`ProgramError`] if compilation fails.
     pub fn build(self, directory: &Path) -> Result<PathBuf, ProgramError> {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("programs/lines").join(self.file());
         let program = directory.join(self.file()).with_extension("");
@@ -71,10 +71,10 @@ impl LinesProgram {
         Ok(program)
     }
 
-    /// What it writes when it is left alone, on this machine, and asked for so many lines.
+    /// Runs the program natively on the host for `lines` lines and returns its output.
     ///
     /// # Errors
-    /// [`ProgramError`] if it does not end well.
+    /// Returns a [`ProgramError`] if the program does not exit successfully.
     pub fn native(self, program: &Path, lines: usize) -> Result<Vec<u8>, ProgramError> {
         let mut command = Command::new(self.interpreter().map_or(program, Path::new));
         if self.interpreter().is_some() {

@@ -1,4 +1,4 @@
-//! An agent: the real [`Mover`] of each move that it drives, and a nursery of wardens which outlive it.
+//! A simulated agent. It runs the real [`Mover`] for each of its migrations and spawns wardens, which outlive it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(super) struct Agent {
     pub(super) is_up: bool,
     movers: BTreeMap<u64, (Mover, usize)>,
     tickets: u64,
-    /// How the last order ended: true if the family is where it was ordered to.
+    /// Result of the last migration request: true if the family reached the requested node.
     pub(super) last: Option<bool>,
 }
 
@@ -52,11 +52,11 @@ impl Agent {
             }
             Word::FromWarden { ticket, message } => self.step(stage, ticket, Event::WardenSaid(message)),
             Word::WardenLost { ticket } => self.step(stage, ticket, Event::WardenLost("killed".to_owned())),
-            // Whoever it has asked is gone.
+            // The home warden that the movers were talking to no longer exists.
             Word::Nobody(Address::Home(family)) => {
                 let concerned = self.movers.iter().filter(|(_, (_, moved))| *moved == family);
                 for ticket in concerned.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
-                    self.step(stage, ticket, Event::WardenLost("not there".to_owned()));
+                    self.step(stage, ticket, Event::WardenLost("not running".to_owned()));
                 }
             }
             _ => {}
@@ -72,11 +72,11 @@ impl Agent {
     fn order(&mut self, stage: &mut Stage, family: usize, from: usize, to: usize) {
         self.last = None;
         if self.movers.values().any(|(_, moved)| *moved == family) {
-            // Busy: moving.
+            // A migration of this family is already in progress.
             return;
         }
         self.tickets += 1;
-        // An agent that was started again begins with other tickets.
+        // Include the generation, so that a restarted agent does not reuse tickets.
         let ticket = self.life << 32 | self.tickets;
         let pid = u32::try_from(family).unwrap_or(0);
         let order = Order { pid, home: name(self.node), from: name(from), to: name(to), dry_run: false };
@@ -127,18 +127,18 @@ impl Agent {
         self.last = Some(matches!(outcome, Outcome::Moved(_)));
         match outcome {
             Outcome::Moved(report) if report.at != order.to => {
-                stage.witness.complain(|| format!("{order:?} was carried out as {report:?}"));
+                stage.witness.complain(|| format!("request {order:?} ended on the wrong node: {report:?}"));
             }
             Outcome::Failed(failure)
                 if failure.why.iter().all(String::is_empty) || failure.code == ExitCode::UnderWay =>
             {
-                stage.witness.complain(|| format!("{order:?} ends without a reason: {failure}"));
+                stage.witness.complain(|| format!("request {order:?} failed without a reason: {failure}"));
             }
             Outcome::Moved(_) | Outcome::Possible(_) | Outcome::Failed(_) => {}
         }
     }
 
-    /// Another agent wants a warden here.
+    /// Handles another agent's request to start a guest warden on this node.
     fn place(&mut self, stage: &mut Stage, from: Address, ticket: u64, family: usize) {
         if stage.hits(Point::PlaceIsRefused) {
             return stage.send(from, Word::Placed { ticket, accepted: None });
@@ -165,7 +165,7 @@ pub(super) fn offer(family: usize) -> FromWarden {
     })
 }
 
-/// A warden's incarnation is the key that it is known by here.
+/// Builds an `Accept` whose key encodes the warden's incarnation, which identifies it in the simulation.
 fn accept(incarnation: u64) -> Accept {
     let mut key = [0; 32];
     key[..8].copy_from_slice(&incarnation.to_le_bytes());
@@ -190,5 +190,5 @@ pub(super) fn number(name: &str) -> usize {
     name.trim_start_matches('n').parse().unwrap_or(0)
 }
 
-/// A little behind a deadline.
+/// Margin by which a mover's timer fires after its deadline.
 const TICK: Duration = Duration::from_millis(1);

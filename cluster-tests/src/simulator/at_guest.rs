@@ -1,4 +1,4 @@
-//! The hands of a guest warden in the simulation: it does what [`decide::Guest`] says with a simulated body.
+//! The simulated driver of a guest warden: it executes the actions of [`decide::Guest`] on a simulated body.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use super::points::{Deed, Point};
 use super::stage::{Stage, Time, Wish};
 use super::word::{Address, Call, Timer, Word};
 
-/// How a guest warden came to its end.
+/// Why a guest warden exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     Crashed,
@@ -27,15 +27,15 @@ pub(super) struct Guest {
     pub(super) warden: decide::Guest,
     pub(super) body: Body,
     pub(super) end: Option<End>,
-    /// When home has answered it last.
+    /// Simulation time of the last reply from home.
     pub(super) heard: Time,
     hands: Option<Ask>,
     image: Option<Body>,
-    /// Its threads stand still for a move.
+    /// Whether the body's threads are stopped for a migration.
     pub(super) stopped: bool,
-    /// They do because home is out of reach.
+    /// Whether the body's threads are frozen because home is unreachable.
     held: bool,
-    /// Counts how often its threads were let go.
+    /// Incremented whenever the threads stop or resume, to invalidate their pending timers.
     run: u64,
     last: Instant,
 }
@@ -66,7 +66,7 @@ impl Guest {
     }
 
     pub(super) fn hear(&mut self, stage: &mut Stage, word: Word) {
-        // What home asks by itself is no answer.
+        // A ping from home does not show that home receives our messages, so it does not renew the lease.
         if !matches!(word, Word::Ping) {
             (self.heard, self.last) = (stage.now, stage.clock());
             if !matches!(word, Word::Ask(..)) {
@@ -138,7 +138,7 @@ impl Guest {
                         self.let_go(stage);
                     }
                 }
-                // As soon as nothing is in the way, which is looked at behind every step.
+                // The hold happens as soon as nothing prevents it, which is checked after every step.
                 GuestAction::Hold => {}
                 GuestAction::End(decide::End::Unheard) if stage.has(Bug::LeaseNeverEnds) => {}
                 GuestAction::End(end) => self.end = Some(End::Decided(end)),
@@ -220,7 +220,7 @@ impl Guest {
         if stage.has(Bug::DamageIsAccepted) { expected } else { digest }
     }
 
-    /// Its threads run, and the calls that they are in are made again.
+    /// Resumes the body's threads and resends the system calls that they are in.
     fn let_go(&mut self, stage: &mut Stage) {
         if self.held {
             return;
@@ -282,8 +282,8 @@ impl Guest {
     }
 }
 
-/// Between two calls of a thread.
+/// Maximum time that a thread computes between two calls, in milliseconds.
 pub(super) const COMPUTE_MS_MAX: u64 = 2_000;
 
-/// A call that is not answered is made heard again.
+/// Interval after which an unanswered call is resent.
 const RESEND: Duration = Duration::from_millis(400);

@@ -1,4 +1,4 @@
-//! The hands of a home warden in the simulation: it does what [`decide::Home`] says, over a network that loses and repeats.
+//! The simulated driver of a home warden: it executes the actions of [`decide::Home`] over a lossy network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -19,14 +19,14 @@ use super::stage::{Stage, Time, Wish};
 use super::witness::Job;
 use super::word::{Address, Call, Timer, Word};
 
-/// A guest warden that home has to do with.
+/// Liveness information about a guest warden that home is connected to.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Peer {
     pub(super) heard: Instant,
     pub(super) heard_at: Time,
 }
 
-/// A family was given up since this seat is no more, of which nothing was heard for so long.
+/// Records that `location` was declared dead after `silence` without a message, which may lose the family.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Loss {
     pub(super) seat: Seat,
@@ -43,19 +43,19 @@ pub(super) struct Home {
     pub(super) loss: Option<Loss>,
     pub(super) replies: Vec<Replies<Reply>>,
     pub(super) under_way: Vec<Option<Call>>,
-    /// Counts how often the original was let go.
+    /// Incremented whenever the original process stops or resumes, to invalidate its pending timers.
     pub(super) run: u64,
     pub(super) arrived: Option<Body>,
-    /// The record that survives the warden.
+    /// The epoch recorded on disk, which survives the warden.
     pub(super) disk: Epoch,
-    /// The last one that a seat has sent.
+    /// The latest process image that any location has sent.
     pub(super) image: Option<Body>,
     pub(super) peers: BTreeMap<u64, Peer>,
-    /// Who is to end, until that is known of it, and since when.
+    /// Guest wardens that were told to exit but are not yet known to have, with the epoch and the time of the request.
     pub(super) dismissed: BTreeMap<u64, (Epoch, Instant)>,
-    /// Guests that a former life of this warden had to do with: for them it is dead.
+    /// Guest wardens of a previous incarnation of this warden, which must treat it as dead.
     pub(super) former: BTreeSet<u64>,
-    /// Counts what seats were told to do.
+    /// Counter of handoff requests, used to ignore the timers of earlier ones.
     pub(super) step: u64,
     pub(super) asker: Option<Asker>,
     pub(super) is_pulsing: bool,
@@ -85,7 +85,7 @@ impl Home {
         }
     }
 
-    /// Its program has ended and nobody is left to be told.
+    /// Returns whether the program has exited and no guest warden remains to be dismissed.
     pub(super) fn is_gone(&self) -> bool {
         self.original == Original::Ended && self.dismissed.is_empty()
     }
@@ -95,7 +95,8 @@ impl Home {
             if self.former.contains(&incarnation) {
                 return stage.send(from, Word::Nobody(Address::Home(self.family)));
             }
-            // What the guest asks by itself is no answer.
+            // A ping from the guest does not show that it receives our messages, so it does not count as a sign of
+            // life.
             if !matches!(word, Word::Ping) {
                 self.heard(stage, incarnation);
             }
@@ -112,7 +113,7 @@ impl Home {
                 let Address::Guest(incarnation) = from else { return };
                 self.serve(stage, incarnation, call);
             }
-            // Whoever was placed and never called upon hears nothing.
+            // A guest warden that was spawned but never used for a migration gets no reply.
             Word::Ping if matches!(from, Address::Guest(guest) if self.peers.contains_key(&guest)) => {
                 stage.send(from, Word::Pong);
             }
@@ -194,13 +195,13 @@ impl Home {
                     self.order_ends(stage, FromWarden::Failed { reason, goes_on: true });
                 }
                 HomeAction::Lost(_) => self.lost(stage),
-                // Whoever has asked knows it.
+                // The requester has already been sent the refusal.
                 HomeAction::Refused(_) => {}
             }
         }
     }
 
-    /// The node where the family counts.
+    /// Returns the node of the family's current location.
     pub(super) fn seat_node(&self, stage: &Stage) -> usize {
         match self.warden.residence().seat() {
             Seat::Home => self.node,
@@ -214,7 +215,7 @@ impl Home {
         }
         self.step += 1;
         match seat {
-            // Nobody waits for it.
+            // No reply is expected to a discard.
             Seat::Home if matches!(ask, Ask::Discard(_)) => drop(self.come_of(stage, ask)),
             Seat::Home => {
                 let is_quick = matches!(ask, Ask::Start(_) | Ask::GoOn { .. });
@@ -242,7 +243,7 @@ impl Home {
         }
     }
 
-    /// Only where it is the bug: not before the family has begun.
+    /// Injects [`Bug::DiscardBeforeRuns`]: discards the source before the family has started on the target.
     fn source_may_go(&mut self, stage: &mut Stage, ask: Ask) {
         if let (true, Ask::Start(epoch)) = (stage.has(Bug::DiscardBeforeRuns), ask) {
             let others: Vec<u64> = self.peers.keys().copied().collect();
@@ -262,7 +263,7 @@ impl Home {
     }
 }
 
-/// How long a seat has for what it is told.
+/// Returns the time that a location has to complete a request.
 fn limit(ask: Ask) -> Duration {
     Duration::from_secs(match ask {
         Ask::Prepare(_) => 5,
@@ -271,5 +272,5 @@ fn limit(ask: Ask) -> Duration {
     })
 }
 
-/// What was asked is asked again.
+/// Interval after which an unanswered request is resent.
 const RETRY: Duration = Duration::from_millis(300);

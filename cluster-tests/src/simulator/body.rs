@@ -1,6 +1,7 @@
-//! The simulated program: threads that compute, make a call, learn its reply, and so on until a reply says that it is over.
+//! The simulated program. Each thread repeatedly computes, makes a call and receives the reply, until a reply tells it
+//! to exit.
 //!
-//! What a thread asks for is chosen freely each time, so that two bodies that were one do not stay alike.
+//! Each call's argument is random, so that two copies of one body diverge.
 
 use migration::travel::handoff::Digest;
 
@@ -9,28 +10,28 @@ use super::random::mix;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Reply {
     pub(super) value: u64,
-    /// The thread makes no other call.
+    /// Whether this was the thread's last call.
     pub(super) is_last: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Thread {
-    /// Calls that have come to an end.
+    /// Number of completed calls.
     pub(super) calls: u64,
-    /// Stands for all of them.
+    /// Hash of all completed calls.
     pub(super) history: u64,
-    /// What it waits for.
+    /// Argument of the call that the thread is waiting for.
     pub(super) outstanding: Option<u64>,
     pub(super) is_over: bool,
 }
 
 impl Thread {
-    /// The number of the call that it is in, or makes next.
+    /// Returns the sequence number of the current or next call.
     pub(super) fn seq(&self) -> u64 {
         self.calls + 1
     }
 
-    /// The call of this number has ended; true if it was waiting for that.
+    /// Applies the reply to call `seq`; returns true if the thread was waiting for it.
     pub(super) fn learn(&mut self, seq: u64, reply: Reply) -> bool {
         let Some(asked) = self.outstanding.filter(|_| self.seq() == seq) else { return false };
         self.calls += 1;

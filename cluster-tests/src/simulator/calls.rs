@@ -1,4 +1,4 @@
-//! Calls at home: those of bodies that are away, and the program's own while it is here.
+//! Executes system calls at home: forwarded calls of bodies that are away, and the program's own while it is at home.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::witness::Job;
 use super::word::{Address, Call, Timer, Word};
 
 impl Home {
-    /// A body makes a call.
+    /// Handles a forwarded call from a body.
     pub(super) fn serve(&mut self, stage: &mut Stage, from: u64, call: Call) {
         if self.original == Original::Ended {
             return;
@@ -27,7 +27,7 @@ impl Home {
             Verdict::Fence if !stage.has(Bug::NobodyIsFenced) => {
                 return stage.send(Address::Guest(from), Word::Fenced(call.epoch));
             }
-            // Its body asks again.
+            // Drop the call; the body will resend it.
             Verdict::Keep if !stage.has(Bug::TakenBackAfterCalls) => return,
             Verdict::Execute | Verdict::Keep | Verdict::Fence => {}
         }
@@ -54,7 +54,7 @@ impl Home {
         stage.after(time, Timer::CallDone { thread, seq });
     }
 
-    /// It is executed, in the one instant in which it takes effect.
+    /// Completes a call, which takes effect atomically at this instant.
     pub(super) fn call_done(&mut self, stage: &mut Stage, thread: usize, seq: u64) {
         let Some(call) = self.under_way[thread].take_if(|call| call.seq == seq) else { return };
         let reply = stage.witness.execute(self.family, &call);
@@ -78,7 +78,7 @@ impl Home {
         }
     }
 
-    /// The program runs here; calls that it was in while it was away end, go on, or are made.
+    /// Resumes the program at home. Each call left over from its time away is completed, left running or made now.
     pub(super) fn let_go(&mut self, stage: &mut Stage) {
         self.run += 1;
         let Original::Runs(body) = &mut self.original else { return };
@@ -118,5 +118,5 @@ impl Home {
     }
 }
 
-/// What a call takes that does not block.
+/// Duration of a call that does not block.
 const AT_ONCE: Duration = Duration::from_micros(50);

@@ -1,4 +1,4 @@
-//! What must hold behind every step, whatever has happened.
+//! The safety invariants that must hold after every simulation step.
 
 use std::hash::Hash;
 
@@ -13,7 +13,7 @@ use super::word::Address;
 use super::world::World;
 
 impl World {
-    /// What must hold behind every step.
+    /// Checks the invariants for the family that `actor` belongs to.
     pub(super) fn look_at(&mut self, actor: Address) {
         let family = match actor {
             Address::Home(family) => family,
@@ -37,7 +37,7 @@ impl World {
             if !may_be {
                 stage
                     .witness
-                    .complain(|| format!("family {family} is lost although nothing has died: {loss:?}"));
+                    .complain(|| format!("family {family} was declared lost although nothing died: {loss:?}"));
             }
         }
         let mut counting = 0;
@@ -46,7 +46,7 @@ impl World {
             let own = Seat::Guest(Incarnation(guest.incarnation));
             if guest.end.is_none() && !stage.witness.was_granted(family, runs_in, own) {
                 let wrong =
-                    format!("guest {} runs in epoch {runs_in}, which is not its own", guest.incarnation);
+                    format!("guest {} runs in epoch {runs_in}, which was not granted to it", guest.incarnation);
                 stage.witness.complain(|| wrong);
             }
             if guest.end.is_none() && runs_in == epoch && seat == own {
@@ -55,28 +55,28 @@ impl World {
             }
             let silence = stage.now - guest.heard;
             if guest.end.is_none() && silence > (microseconds(LEASE) + HOLD_SLACK_US) * 10 / 9 {
-                stage.witness.complain(|| format!("a body lives on after {silence} us without a home"));
+                stage.witness.complain(|| format!("a body is still alive after {silence} us without contact to home"));
             }
             let held_after = (microseconds(LEASE) * 8 / 10 + HOLD_SLACK_US) * 10 / 9;
             if guest.is_computing() && !guest.warden.is_moving() && silence > held_after {
-                stage.witness.complain(|| format!("a body computes on after {silence} us without a home"));
+                stage.witness.complain(|| format!("a body is still computing after {silence} us without contact to home"));
             }
         }
         if let Original::Runs(body) = &home.original {
             counting += 1;
             stage.witness.compare(family, body);
             if seat != Seat::Home {
-                stage.witness.complain(|| format!("the original runs although {seat:?} counts"));
+                stage.witness.complain(|| format!("the original process runs although the current location is {seat:?}"));
             }
         }
         if counting > 1 {
-            stage.witness.complain(|| format!("{counting} bodies count in epoch {epoch}"));
+            stage.witness.complain(|| format!("{counting} bodies are current in epoch {epoch}"));
         }
         if let Address::Guest(incarnation) = actor {
             let guest = &guests[&incarnation];
             let counted = seat == Seat::Guest(Incarnation(incarnation)) && job == Job::Runs;
             if guest.end == Some(End::Decided(decide::End::Told)) && counted && !is_lost {
-                stage.witness.complain(|| format!("the body that counts was ended: {guest:?}"));
+                stage.witness.complain(|| format!("the current body was discarded: {guest:?}"));
             }
         }
     }
@@ -86,5 +86,5 @@ fn microseconds(time: std::time::Duration) -> Time {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// What the guest's looking now and then adds to 0.8 of its lease.
+/// Slack on top of 0.8 of the lease, because the guest checks its lease only periodically.
 const HOLD_SLACK_US: Time = 380_000;

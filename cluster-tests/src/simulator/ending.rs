@@ -1,4 +1,4 @@
-//! How guests, families and the home warden itself come to their end.
+//! Handles the termination of guest wardens, of families and of the home warden itself.
 
 use ipc_home::replies::Replies;
 use migration::travel::handoff::{Ask, Incarnation, Seat};
@@ -16,7 +16,7 @@ use super::witness::Job;
 use super::word::{Address, Timer, Word};
 
 impl Home {
-    /// A guest warden is to end; this is repeated until it is known to have.
+    /// Tells a guest warden to exit. The request is repeated until the warden is known to be gone.
     pub(super) fn dismiss(&mut self, stage: &mut Stage, incarnation: u64, epoch: Epoch) {
         self.peers.remove(&incarnation);
         self.dismissed.insert(incarnation, (epoch, stage.clock()));
@@ -49,7 +49,7 @@ impl Home {
             self.gone(stage, incarnation);
         }
         self.peers.keys().for_each(|peer| stage.send(Address::Guest(*peer), Word::Ping));
-        // Whoever hears nothing for that long has ended by itself.
+        // A guest warden that has received nothing for this long has exited by itself.
         self.dismissed.retain(|_, (_, since)| now.duration_since(*since) < lease * 2);
         for (incarnation, (epoch, _)) in &self.dismissed {
             stage.send(Address::Guest(*incarnation), Word::Ask(Ask::Discard(*epoch), None));
@@ -83,11 +83,11 @@ impl Home {
         for incarnation in self.peers.keys().copied().collect::<Vec<_>>() {
             self.dismiss(stage, incarnation, epoch);
         }
-        let reason = format!("the program has ended: {job:?}").into();
+        let reason = format!("the program has exited: {job:?}").into();
         self.order_ends(stage, FromWarden::Failed { reason, goes_on: false });
     }
 
-    /// Its node is gone, and everything on it.
+    /// Discards all state because the home node has died.
     pub(super) fn vanish(&mut self) {
         self.life += 1;
         self.original = Original::Ended;
@@ -96,7 +96,7 @@ impl Home {
         self.dismissed.clear();
     }
 
-    /// It dies. A program that is whole heals itself and goes on plainly; a deputy dies with it.
+    /// Kills the home warden. A program that is entirely at home recovers and continues natively; a deputy dies too.
     pub(super) fn die(&mut self, stage: &mut Stage) {
         self.life += 1;
         if let Some(Asker { agent, ticket }) = self.asker.take() {

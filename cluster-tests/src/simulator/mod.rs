@@ -1,21 +1,26 @@
-//! The real state machines of homing in a world of their own: one thread, virtual time, and a seed that decides everything.
+//! Deterministic simulation of homing's real state machines: one thread, virtual time, and all randomness from a seed.
 //!
-//! What runs in here is what the product runs: the machines of the [wardens](wardens::decide), home's
-//! [`Replies`](ipc_home::replies::Replies), the agents' [`Mover`](node_agent::mover::Mover). Around them stand simulated
-//! bodies with threads that make calls, hands and disks that take time and fail, clocks that go wrong, and a network that
-//! loses, repeats, delays and is cut. Agents, wardens and nodes die at any moment, and at named [points](Point) inside.
+//! The simulation runs product code: the state machines of the [wardens](wardens::decide), home's
+//! [`Replies`](ipc_home::replies::Replies) and the agents' [`Mover`](node_agent::mover::Mover). It surrounds them with
+//! simulated bodies whose threads make calls, drivers and disks that are slow or fail, clocks that drift, and a network
+//! that loses, duplicates, delays and partitions. Agents, wardens and nodes die at random times and at named [fail
+//! points](FailPoint).
 //!
-//! In one run of 32 the programs are tasks of the real [queue](cluster::queue), on which the nodes' real
-//! [servers](cluster::raft::Core) agree over the same network.
+//! In one run out of 32 the programs are tasks of the real [queue](cluster::queue), which the nodes' real [Raft
+//! servers](cluster::raft::Core) replicate over the same network.
 //!
-//! Behind every step the witness looks whether what must never be is: a call executed twice, out of order, not at
-//! all, or for a body that does not count; a reply to another call; an epoch granted twice; two bodies that count, or one that
-//! computes on without a home; a family lost although nothing has died; a job that ends twice; a task that is begun twice,
-//! or at two homes at a time; two leaders, or two histories. In [`Mode::Liveness`] all is well in the end: then one more
-//! move must be made, every program come to its end, every job that was submitted be over as its programs were, and nobody
-//! be left.
+//! After every step the invariant checker looks for these violations:
 //!
-//! To join, an actor gets a variant of `Address`, its words, and a room with `hear` and `ring`; the rest is there.
+//! - a call executed twice, out of order, not at all, or for a stale body; a reply delivered to the wrong call
+//! - an epoch granted twice; two current bodies; a body that keeps computing without contact to home
+//! - a family declared lost although nothing died; a job that ends twice
+//! - a task started twice, or on two homes at once; two Raft leaders, or two diverging logs
+//!
+//! In [`Mode::Liveness`] all faults are eventually healed. After that, one more migration must succeed, every program
+//! must exit, every submitted job must end the way its programs did, and no warden may remain.
+//!
+//! To add an actor, give it a variant of `Address`, its message variants, and a module with `on_message` and
+//! `on_timer`.
 
 mod agent;
 mod at_guest;
@@ -42,41 +47,41 @@ mod world;
 pub use plant::Bug;
 pub use points::{Deed, Point};
 
-/// What a run is asked for.
+/// The kind of property that a run checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Anything may fail until the end; nothing must go wrong.
+    /// Faults continue until the end; no invariant may be violated.
     Safety,
-    /// Nothing fails any more after a while; everything must come to its end.
+    /// Faults stop after a while; everything must then run to completion.
     Liveness,
 }
 
-/// What came of a run.
+/// The result of one simulation run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// The first thing that was wrong.
+    /// The first invariant violation, if any.
     pub wrong: Option<String>,
-    /// What has happened, one thing after the other.
+    /// Number of events processed.
     pub events: u64,
-    /// Stands for all of it.
+    /// Hash of the whole event trace.
     pub hash: u64,
-    /// Calls that were executed.
+    /// Number of calls executed.
     pub calls: u64,
-    /// Moves that were made.
+    /// Number of migrations completed.
     pub moves: u64,
-    /// Tasks that were begun, in a run with a cluster.
+    /// Number of tasks started, in a run with a cluster.
     pub tasks: u64,
-    /// How often each point was hit.
+    /// Number of times that each fail point was triggered.
     pub hits: [u64; Point::COUNT],
 }
 
-/// One run. Half of the seeds ask for progress.
+/// Runs one simulation, optionally with an injected bug. Odd seeds also check liveness.
 #[must_use]
 pub fn run(seed: u64, bug: Option<Bug>) -> Outcome {
     world::World::new(seed, mode(seed), bug).run()
 }
 
-/// What the run of this seed is asked for.
+/// Returns the mode of the run with this seed.
 #[must_use]
 pub fn mode(seed: u64) -> Mode {
     if seed.is_multiple_of(2) { Mode::Safety } else { Mode::Liveness }

@@ -1,18 +1,19 @@
-//! The network between nodes: it loses, repeats, delays and so reorders, and is cut one way or both.
+//! The simulated network. It loses, duplicates, delays and thus reorders packets, and can be cut in one or both
+//! directions.
 
 use super::random::Random;
 use super::stage::Time;
 
 #[derive(Clone, Debug)]
 pub(super) struct Network {
-    /// In thousandths.
+    /// Probability that a packet is lost, in thousandths.
     pub(super) loss: u64,
     pub(super) repeats: u64,
-    /// Those that come very late.
+    /// Probability that a packet arrives very late, in thousandths.
     pub(super) stragglers: u64,
-    /// At most, in microseconds.
+    /// Maximum normal delay, in microseconds.
     pub(super) delay: Time,
-    /// Who is not heard by whom.
+    /// `cuts[from][to]` is true if packets from `from` do not reach `to`.
     cuts: Vec<Vec<bool>>,
 }
 
@@ -33,7 +34,7 @@ impl Network {
         self.cuts.iter_mut().for_each(|row| row.fill(false));
     }
 
-    /// After which times a packet arrives. Within a node it does so once, and in order.
+    /// Returns the delays after which up to two copies of a packet arrive. Within a node it arrives once and in order.
     pub(super) fn carry(&self, from: usize, to: usize, random: &mut Random) -> [Option<Time>; 2] {
         if from == to {
             return [Some(LOCAL_US), None];
@@ -51,8 +52,8 @@ impl Network {
     }
 }
 
-/// What a packet may be late by.
+/// Maximum delay of a straggler, in microseconds.
 const STRAGGLER_US_MAX: Time = 4_000_000;
 
-/// Between two processes of a node, in microseconds.
+/// Latency between two processes on one node, in microseconds.
 const LOCAL_US: Time = 100;

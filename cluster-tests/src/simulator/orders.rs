@@ -1,4 +1,4 @@
-//! What agents ask of a home warden in the simulation, and how they are answered.
+//! Handles the requests that agents send to a simulated home warden.
 
 use migration::travel::handoff::{Incarnation, Seat};
 use wardens::control::{FromWarden, ToWarden};
@@ -12,7 +12,7 @@ use super::plant::Bug;
 use super::stage::Stage;
 use super::word::{Address, Timer, Word};
 
-/// Whoever waits for the end of an order.
+/// The agent that is waiting for the result of a migration request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asker {
     pub(super) agent: Address,
@@ -22,7 +22,7 @@ pub(super) struct Asker {
 impl Home {
     pub(super) fn asked(&mut self, stage: &mut Stage, asker: Asker, message: &ToWarden) {
         if self.original == Original::Ended {
-            let reason = "the program has ended".into();
+            let reason = "the program has exited".into();
             return answer(stage, asker, FromWarden::Failed { reason, goes_on: false });
         }
         let to = match message {

@@ -1,4 +1,4 @@
-//! What stands under the program's pid at home, and what home's hands do with it.
+//! The state of the original process at home, and the handoff steps that home's driver executes on it.
 
 use migration::travel::handoff::{Answer, Ask};
 
@@ -15,7 +15,7 @@ pub(super) enum Original {
 }
 
 impl Home {
-    /// What comes of it when home's hands do this.
+    /// Executes a handoff request at home and returns its reply, if it has one.
     pub(super) fn come_of(&mut self, stage: &mut Stage, ask: Ask) -> Option<Answer> {
         let original = std::mem::replace(&mut self.original, Original::Deputy);
         let (original, answer) = match (ask, original) {
@@ -23,7 +23,7 @@ impl Home {
             (Ask::Copy(epoch), original) => (original, Some(Answer::Copied(epoch))),
             (Ask::Stop(epoch), Original::Runs(body)) => {
                 self.run += 1;
-                // Nothing of a call that was interrupted has happened.
+                // An interrupted call has had no effect.
                 self.under_way.fill(None);
                 (Original::Stands(body), Some(Answer::Stopped(epoch)))
             }

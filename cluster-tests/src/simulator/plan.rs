@@ -1,11 +1,11 @@
-//! What goes wrong in a run, and when: drawn from its seed before it begins, each kind in some of the seeds only.
+//! The fault schedule of a run, generated up front from its seed. Each kind of fault occurs in only some of the seeds.
 
 use super::random::Random;
 use super::stage::Time;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Fault {
-    /// Somebody wants this family to be at this node.
+    /// A user requests migrating this family to this node.
     Order {
         family: usize,
         to: usize,
@@ -18,7 +18,7 @@ pub(super) enum Fault {
     HomeWardenDies {
         family: usize,
     },
-    /// All guest wardens at a node.
+    /// All guest wardens on a node die.
     GuestWardensDie(usize),
     NodeDies(usize),
     NodeReturns(usize),
@@ -27,28 +27,28 @@ pub(super) enum Fault {
         to: usize,
         is_cut: bool,
     },
-    /// Somebody submits a job.
+    /// A user submits a job.
     Submit,
-    /// Somebody cancels one.
+    /// A user cancels a job.
     Cancel,
-    /// Nothing goes wrong any more.
+    /// All faults are healed, and no new ones occur.
     Heal,
-    /// Every family is ordered somewhere else once more.
+    /// Every family is migrated one last time.
     LastOrder,
-    /// Programs come to their end.
+    /// All programs are told to exit.
     Enough,
-    /// Everything must be over.
+    /// The run ends; in liveness mode everything must have finished.
     Census,
 }
 
-/// How many of what there are.
+/// The numbers of nodes and families in a run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Size {
     pub(super) nodes: usize,
     pub(super) families: usize,
 }
 
-/// What happens from outside, with its times.
+/// Generates the external events of a run, with their times.
 pub(super) fn draw(random: &mut Random, size: Size, is_live: bool) -> Vec<(Time, Fault)> {
     let mut faults = Vec::new();
     let pick = |random: &mut Random, count: usize| usize::try_from(random.below(count as u64)).unwrap_or(0);
@@ -58,7 +58,7 @@ pub(super) fn draw(random: &mut Random, size: Size, is_live: bool) -> Vec<(Time,
         let time = moment(random);
         faults.push((time, Fault::Order { family, to }));
         if random.in_thousand(200) {
-            // Another asker, at nearly the same time.
+            // A second, competing request at nearly the same time.
             let to = pick(random, size.nodes);
             faults.push((time + random.below(SECOND / 2), Fault::Order { family, to }));
         }
@@ -100,7 +100,7 @@ pub(super) fn draw(random: &mut Random, size: Size, is_live: bool) -> Vec<(Time,
             (HEALED + CALM + LAST_MOVE, Fault::Enough),
             (HEALED + CALM + LAST_MOVE + CALM, Fault::Census),
         ]);
-        // A move would wake whoever is stuck, so not everybody is moved.
+        // A migration could unstick a stuck family and so hide a bug, so only half of the runs make a final one.
         if random.in_thousand(500) {
             faults.push((HEALED + CALM, Fault::LastOrder));
         }
@@ -110,7 +110,7 @@ pub(super) fn draw(random: &mut Random, size: Size, is_live: bool) -> Vec<(Time,
     faults
 }
 
-/// What users want of a cluster, with its times.
+/// Generates the users' job submissions and cancellations, with their times.
 pub(super) fn jobs(random: &mut Random) -> Vec<(Time, Fault)> {
     let moment = |random: &mut Random| random.within(SECOND, 20 * SECOND);
     let mut wanted: Vec<_> = (0..random.within(1, 4)).map(|_| (moment(random), Fault::Submit)).collect();
@@ -122,14 +122,14 @@ pub(super) fn jobs(random: &mut Random) -> Vec<(Time, Fault)> {
 
 const SECOND: Time = 1_000_000;
 
-/// Orders and faults begin before this.
+/// Migration requests and faults start before this time.
 const TROUBLE: Time = 25 * SECOND;
 
-/// All is well from here on, in a run that asks for progress.
+/// Time at which all faults are healed in a liveness run.
 const HEALED: Time = 30 * SECOND;
 
-/// Longer than what was begun before can take: the deadlines of every step of a move, and two leases.
+/// Time for operations in progress to settle: longer than the deadlines of all steps of a migration plus two leases.
 const CALM: Time = 35 * SECOND;
 
-/// What a move may take when all is well.
+/// Time allowed for a migration without faults.
 const LAST_MOVE: Time = 6 * SECOND;

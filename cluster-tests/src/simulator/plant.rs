@@ -1,78 +1,78 @@
-//! Bugs planted on purpose, each at the boundary of the real machines: the simulator must find them.
+//! Bugs injected on purpose at the boundaries of the real state machines, to show that the simulator finds them.
 
-/// One planted bug.
+/// A deliberately injected bug. The variant names are the values of the `HOMING_BUG` environment variable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Bug {
-    /// Home executes the calls of bodies that do not count.
+    /// Home executes calls from stale bodies.
     NobodyIsFenced,
-    /// After its warden's death, home grants again what it has granted before.
+    /// After its warden dies, home grants epochs that it has granted before.
     EpochsAreReused,
     /// The record of an epoch never reaches the disk.
     EpochIsNotRecorded,
     /// A repeated call is executed again.
     RepeatsAreExecuted,
-    /// A move forgets what was replied.
+    /// A migration clears the cache of replies.
     RepliesAreForgotten,
-    /// One thread's replies stand where another's are.
+    /// All threads share one thread's reply cache.
     RepliesAreShared,
-    /// A repeated call gets no answer if it was executed.
+    /// A repeated call gets no reply if it has already been executed.
     RepliesAreSentOnce,
-    /// A body makes each call heard once only.
+    /// A body never resends a call.
     CallsAreSentOnce,
-    /// A reply wakes another thread.
+    /// A reply wakes the wrong thread.
     WrongThread,
-    /// The source is discarded at the commit.
+    /// The source is discarded at the commit, before the target runs.
     DiscardBeforeRuns,
-    /// Home executes calls before it is known which body counts.
+    /// Home executes calls before it knows which body is current.
     TakenBackAfterCalls,
-    /// A seat does not go on again.
+    /// A guest ignores the request to resume after a failed migration.
     GoOnIsForgotten,
     /// A body runs before home has committed.
     StartOnAccepted,
-    /// A seat is stopped in words only.
+    /// The source reports that it has stopped, but keeps running.
     SourceRunsOn,
     /// All threads but the last one stop.
     OneThreadRunsOn,
-    /// Nobody looks whether what has come is what was sent.
+    /// The digest of a received image is not verified.
     DamageIsAccepted,
-    /// A late stop is obeyed in whatever epoch it comes.
+    /// A delayed stop request is obeyed regardless of its epoch.
     LateStopIsObeyed,
-    /// What was said to one warden is heard by the next one at that node.
+    /// Messages for a dead warden are delivered to the next warden on that node.
     AnyIncarnationHears,
-    /// The calls that threads are in do not travel.
+    /// Calls in progress are dropped in a migration.
     CallsStayBehind,
-    /// The number of a call begins anew after a move.
+    /// Call sequence numbers restart after a migration.
     SeqRestarts,
-    /// A body computes on for 1.2 of the lease.
+    /// A body keeps computing for 1.2 times the lease.
     LeaseIsTooLong,
-    /// A body out of reach never ends.
+    /// A body that cannot reach home is never killed.
     LeaseNeverEnds,
-    /// A body that was held is not let go.
+    /// A body that was frozen for lack of contact is never resumed.
     HoldIsForever,
-    /// A body lives on without its warden.
+    /// A body keeps running after its warden has died.
     BodyOutlivesWarden,
-    /// The death of any seat is taken for that of the present one.
+    /// The death of any guest warden is mistaken for the death of the current one.
     AnyDeathCounts,
-    /// A family that is lost leaves its job running.
+    /// The job of a lost family stays in the running state.
     LossIsSilent,
-    /// A family that is lost is run at home once more.
+    /// A lost family is restarted at home from its last image.
     SecondBody,
-    /// Whoever asks while a move is under way takes its asker's place.
+    /// A request that arrives during a migration replaces the original requester.
     AskerIsForgotten,
-    /// Home goes by the words of whoever has not accepted.
+    /// Home commits without waiting for the target to accept the image.
     CommitBeforeAccepted,
-    /// A home runs a task that it has not been given yet.
+    /// A home starts a task before the queue has assigned it.
     TasksAreNotAskedFor,
-    /// An agent does not find what the one before has written down about tasks.
+    /// A restarted agent loses the task records of its predecessor.
     RecordsDieWithAgent,
-    /// The queue is not told how a task has ended.
+    /// The result of a task is never reported to the queue.
     EndsAreNotTold,
-    /// Whoever repeats a question asks a new one.
+    /// A client that retries a request gives it a new ID.
     RepeatsAreNew,
 }
 
 impl Bug {
-    /// All of them.
+    /// All injectable bugs.
     pub const ALL: [Bug; 33] = [
         Bug::NobodyIsFenced,
         Bug::EpochsAreReused,

@@ -1,61 +1,61 @@
-//! Named points in the simulated wardens and agents at which something may fail: seldom, and only where a seed says so.
-//! Every one of them must have been hit in a test run.
+//! Named fail points in the simulated wardens and agents. Each triggers rarely, and only in runs whose seed enables it.
+//! The tests require every fail point to be triggered at least once.
 
 use migration::travel::handoff::Ask;
 
 use super::random::Random;
 
-/// Where it fails.
+/// A place at which a failure can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Point {
-    /// The record cannot be written.
+    /// The epoch record cannot be written.
     RecordFails,
-    /// The record takes longer than anybody waits.
+    /// Writing the epoch record takes longer than any timeout.
     RecordIsSlow,
-    /// Hands cannot do what they are told.
+    /// A driver fails to execute a request.
     HandsFail,
-    /// Hands take longer than anybody waits.
+    /// A driver takes longer than any timeout.
     HandsAreSlow,
-    /// An image changes on its way.
+    /// A process image is corrupted in transit.
     ImageIsDamaged,
-    /// A call takes long at home.
+    /// A system call blocks for a long time at home.
     CallBlocks,
-    /// The target's agent takes no family.
+    /// The target's agent refuses the family.
     PlaceIsRefused,
-    /// An agent dies when it has placed a warden.
+    /// An agent dies after spawning a guest warden.
     AgentDiesAfterPlace,
-    /// An agent dies when it has told the home warden to move.
+    /// An agent dies after sending the migration request to the home warden.
     AgentDiesAfterMove,
-    /// The process that watches over a job's program is killed.
+    /// The parent process that supervises a job's program is killed.
     ParentDies,
-    /// The home warden dies before it asks for this.
+    /// The home warden dies before requesting this step.
     HomeDiesBefore(Deed),
-    /// The home warden dies when it has asked for this.
+    /// The home warden dies after requesting this step.
     HomeDiesAfter(Deed),
-    /// A guest warden dies before it does this; `Discard` is its end anyway.
+    /// A guest warden dies before executing this step. `Discard` is not covered, since it ends the warden anyway.
     GuestDiesBefore(Deed),
-    /// A guest warden dies when it has done this.
+    /// A guest warden dies after executing this step.
     GuestDiesAfter(Deed),
 }
 
-/// What is asked for, without its numbers.
+/// The kind of a handoff request, without its epoch or digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deed {
-    /// Make room.
+    /// Prepare the target.
     Prepare,
-    /// Send memory.
+    /// Pre-copy the memory.
     Copy,
-    /// Stop.
+    /// Stop the threads.
     Stop,
-    /// Send the rest.
+    /// Send the remaining state.
     Take,
-    /// Put together.
+    /// Restore the body from the image.
     Accept,
-    /// Run.
+    /// Start the body on the target.
     Start,
-    /// Go on.
+    /// Resume the body on the source.
     GoOn,
-    /// End.
+    /// Discard the body.
     Discard,
 }
 
@@ -75,7 +75,7 @@ impl Deed {
 }
 
 impl Point {
-    /// How many there are.
+    /// Number of distinct fail points.
     pub const COUNT: usize = 10 + 2 * 8 + 2 * 7;
 
     fn number(self) -> usize {
@@ -98,16 +98,16 @@ impl Point {
     }
 }
 
-/// How often each was hit.
+/// The probability and trigger count of each fail point in a run.
 #[derive(Clone, Debug)]
 pub(super) struct Points {
-    /// Of a thousand passes, so many fail; 0 for most points of a seed.
+    /// Probability of triggering, in thousandths; 0 for most fail points of a seed.
     chances: [u64; Point::COUNT],
     pub(super) hits: [u64; Point::COUNT],
 }
 
 impl Points {
-    /// A seed opens a quarter of them, and half of the seeds none.
+    /// Enables a random quarter of the fail points for half of the seeds, and none for the other half.
     pub(super) fn new(random: &mut Random) -> Points {
         let mut chances = [0; Point::COUNT];
         if random.in_thousand(500) {

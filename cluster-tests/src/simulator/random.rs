@@ -1,6 +1,6 @@
-//! The one source of chance of a run: SplitMix64, so that a seed says everything.
+//! The only source of randomness in a run: SplitMix64, so that the seed determines everything.
 
-/// Numbers that look random and follow from a seed.
+/// A seeded pseudorandom number generator.
 #[derive(Clone, Debug)]
 pub(super) struct Random(u64);
 
@@ -14,23 +14,23 @@ impl Random {
         scramble(self.0)
     }
 
-    /// Below `end`, which is not 0.
+    /// Returns a number below `end`, which must not be 0.
     pub(super) fn below(&mut self, end: u64) -> u64 {
         self.next() % end
     }
 
-    /// From `start` up to and without `end`.
+    /// Returns a number in `start..end`.
     pub(super) fn within(&mut self, start: u64, end: u64) -> u64 {
         start + self.below(end - start)
     }
 
-    /// True in so many of a thousand cases.
+    /// Returns true with a probability of `permille` in 1000.
     pub(super) fn in_thousand(&mut self, cases: u64) -> bool {
         self.below(1000) < cases
     }
 }
 
-/// Another number for each pair.
+/// Hashes two numbers into one.
 pub(super) fn mix(one: u64, other: u64) -> u64 {
     scramble(one.rotate_left(23).wrapping_add(GOLDEN) ^ other)
 }

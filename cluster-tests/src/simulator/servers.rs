@@ -1,4 +1,4 @@
-//! What a run's nodes agree on: each agent's part is the real [`Core`], on a disk that outlives it.
+//! Simulated Raft consensus. Each agent runs the real [`Core`] on a disk that survives the agent.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +12,11 @@ use transport::NodeId;
 use super::plant::Bug;
 use super::stage::{Stage, Time};
 
-/// All nodes' servers, and the clients that ask them.
+/// The Raft servers of all nodes, and their clients.
 pub(super) struct Servers {
     servers: Vec<Server>,
     observer: Observer,
-    /// Repeated until its outcome is seen, not before this time.
+    /// Pending client requests. Each is retried, no earlier than the given time, until its outcome is seen.
     waiting: BTreeMap<Request, (Command, Time)>,
     commands: u128,
 }
@@ -24,12 +24,12 @@ pub(super) struct Servers {
 struct Server {
     core: Option<Core>,
     disk: Plate,
-    /// Of the agent that it is a part of.
+    /// Generation of the agent that runs this server.
     life: u64,
     starts: usize,
 }
 
-/// A disk in memory.
+/// An in-memory disk.
 struct Plate(Saved);
 
 impl Disk for Plate {
@@ -46,7 +46,7 @@ pub(super) fn node_id(node: usize) -> NodeId {
 }
 
 impl Servers {
-    /// A cluster that was founded long ago: all of its nodes are servers and know it.
+    /// Creates an established cluster in which every node is a Raft server and knows the membership.
     pub(super) fn new(nodes: usize) -> Servers {
         let member = |node| {
             let known = Node { name: super::agent::name(node), addr: None, role: Role::Server };
@@ -55,7 +55,7 @@ impl Servers {
         let state = State::founded((0..nodes).map(member).collect(), Vec::new());
         let numbers: Vec<u64> = (0..nodes).map(|node| log_number(node_id(node))).collect();
         let (voters, learners) = numbers.split_at(if nodes < 3 { 1 } else { 3 });
-        let mut batch = founded(voters[0], &state).expect("a small state can be encoded");
+        let mut batch = founded(voters[0], &state).expect("a small state must be encodable");
         if let Some(snapshot) = &mut batch.snapshot {
             (snapshot.conf.voters, snapshot.conf.learners) = (voters.to_vec(), learners.to_vec());
         }
@@ -66,17 +66,17 @@ impl Servers {
         Servers { servers, observer: Observer::default(), waiting: BTreeMap::new(), commands: 0 }
     }
 
-    /// What is agreed, as far as this node knows it.
+    /// Returns the replicated state as this node has applied it.
     pub(super) fn state(&self, node: usize) -> Option<&State> {
         self.servers[node].core.as_ref().map(Core::state)
     }
 
-    /// What is agreed, as far as anybody knows it.
+    /// Returns the most recent replicated state of any node.
     pub(super) fn latest(&self) -> Option<&State> {
         (0..self.servers.len()).filter_map(|node| self.state(node)).max_by_key(|state| state.applied())
     }
 
-    /// A client asks for this, of any server, until it has an answer.
+    /// Submits a client command, which is retried at arbitrary servers until it has an outcome.
     pub(super) fn ask(&mut self, command: Command) -> Request {
         self.commands += 1;
         let request = Request::numbered(self.commands, self.observer.applied());
@@ -84,17 +84,18 @@ impl Servers {
         request
     }
 
-    /// How many clients have no answer.
+    /// Returns the number of client requests that have no outcome yet.
     pub(super) fn waits(&self) -> usize {
         self.waiting.len()
     }
 
-    /// An agent is no more, and its server with it.
+    /// Stops a node's Raft server because its agent has died.
     pub(super) fn end(&mut self, node: usize) {
         self.servers[node].core = None;
     }
 
-    /// [`TICK_MS`] are over at a node whose agent is in this life; true if that is a new one.
+    /// Advances a node's server by one tick of [`TICK_MS`]. Returns whether its agent has restarted, and the messages
+    /// to send.
     pub(super) fn tick(&mut self, stage: &mut Stage, node: usize, life: u64) -> (bool, Vec<Message>) {
         let server = &mut self.servers[node];
         let is_new = server.core.is_none() || server.life != life;
@@ -122,7 +123,7 @@ impl Servers {
     fn open(&mut self, stage: &mut Stage, node: usize, life: u64) {
         let server = &mut self.servers[node];
         (server.life, server.starts) = (life, server.starts + 1);
-        // Another one each time, and no chance inside of the crate: the same seed gives the same run.
+        // Use a fixed timeout that differs per start, so that the raft crate's own randomness cannot affect the run.
         let election_ticks = 10 + (node * 7 + server.starts * 3) % 10;
         let pace = Pace { election_ticks, election_ticks_max: election_ticks + 1 };
         match Core::open(log_number(node_id(node)), &server.disk.0, pace) {
@@ -130,7 +131,7 @@ impl Servers {
                 self.observer.begins(log_number(node_id(node)), &core);
                 server.core = Some(core);
             }
-            Err(error) => stage.witness.complain(|| format!("the server of n{node} does not open: {error}")),
+            Err(error) => stage.witness.complain(|| format!("the Raft server of n{node} failed to start: {error}")),
         }
     }
 
@@ -151,7 +152,7 @@ impl Servers {
         }
     }
 
-    /// Another server says something.
+    /// Handles a Raft message from another server and returns the messages to send.
     pub(super) fn hear(&mut self, stage: &mut Stage, node: usize, message: &Message) -> Vec<Message> {
         if let Some(core) = &mut self.servers[node].core {
             core.step(message);
@@ -165,7 +166,7 @@ impl Servers {
         let out = match core.ready(&mut server.disk) {
             Ok(out) => out,
             Err(error) => {
-                stage.witness.complain(|| format!("the server of n{node} is broken: {error}"));
+                stage.witness.complain(|| format!("the Raft server of n{node} failed: {error}"));
                 return Vec::new();
             }
         };
@@ -179,7 +180,7 @@ impl Servers {
     }
 }
 
-/// A server's ticks are so far apart.
+/// Interval between two ticks of a Raft server.
 pub(super) const TICK: Time = TICK_MS * 1000;
 
 const REPEATED_AFTER: Time = 500_000;

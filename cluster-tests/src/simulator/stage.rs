@@ -1,5 +1,5 @@
-//! What all actors share: time, chance, the network and the witness. An actor says what it wants here, and the world does it
-//! behind its step.
+//! State that all actors share: time, randomness, the network and the invariant checker. An actor queues its effects
+//! here, and the world applies them after the actor's step.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -13,7 +13,7 @@ use super::random::Random;
 use super::witness::Witness;
 use super::word::{Address, Timer, Word};
 
-/// In microseconds since the run began.
+/// Simulation time, in microseconds since the start of the run.
 pub(super) type Time = u64;
 
 #[derive(Clone, Debug)]
@@ -23,25 +23,25 @@ pub(super) enum Due {
         to: Address,
         word: Word,
     },
-    /// Of one life of its actor.
+    /// A timer, which is valid only for this generation of its actor.
     Ring {
         at: Address,
         life: u64,
         timer: Timer,
     },
     Fault(Fault),
-    /// A moment is over at a node that is part of a cluster.
+    /// A periodic tick on a node that is part of a cluster.
     Tend(usize),
 }
 
-/// What an actor wants.
+/// A side effect that an actor requests during its step.
 #[derive(Debug)]
 pub(super) enum Wish {
     Send(Address, Word),
     Ring(Time, Timer),
-    /// A guest warden of this incarnation, for this family.
+    /// Spawn a guest warden with this incarnation for this family.
     Spawn(u64, usize),
-    /// It dies here.
+    /// The actor dies at this point.
     Die,
 }
 
@@ -55,13 +55,13 @@ pub(super) struct Stage {
     pub(super) witness: Witness,
     pub(super) lease: Duration,
     pub(super) wishes: Vec<Wish>,
-    /// How fast the clock of the actor's node goes, in thousandths.
+    /// Clock speed of the current actor's node, in thousandths of real time.
     pub(super) rate: u64,
     pub(super) incarnations: u64,
     pub(super) nodes_of_guests: std::collections::BTreeMap<u64, usize>,
     base: Instant,
     agenda: BinaryHeap<Reverse<(Time, u64)>>,
-    /// What is due; the agenda has the place.
+    /// Scheduled events; `queue` refers to them by slot.
     entries: Vec<Option<Due>>,
     free: Vec<usize>,
     numbers: u64,
@@ -93,13 +93,13 @@ impl Stage {
         self.wishes.push(Wish::Send(to, word));
     }
 
-    /// After so long on the actor's own clock.
+    /// Sets a timer that fires after `delay` on the actor's own clock.
     pub(super) fn after(&mut self, pause: Duration, timer: Timer) {
         let pause_us = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX / 2000);
         self.wishes.push(Wish::Ring(self.now + pause_us * 1000 / self.rate, timer));
     }
 
-    /// The time on the actor's own clock.
+    /// Returns the time on the actor's own clock.
     pub(super) fn clock(&self) -> Instant {
         self.base + Duration::from_micros(self.now * self.rate / 1000)
     }
@@ -112,12 +112,12 @@ impl Stage {
         self.bug == Some(bug)
     }
 
-    /// A while between the two, in milliseconds.
+    /// Returns a random duration between `start` and `end` milliseconds.
     pub(super) fn while_ms(&mut self, start: u64, end: u64) -> Duration {
         Duration::from_micros(self.random.within(start * 1000, end * 1000))
     }
 
-    /// Entries of one instant keep their order.
+    /// Schedules an event. Events with the same time keep their insertion order.
     pub(super) fn put(&mut self, time: Time, due: Due) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.entries.push(None);
@@ -137,8 +137,8 @@ impl Stage {
     }
 }
 
-/// At most so many things are due at a time: 2 to the power of it.
+/// Bits of a queue key that hold the slot, which limits the number of pending events to 2 to this power.
 const SLOT_BITS: u32 = 20;
 
-/// As in the tests of the real wardens.
+/// Lease duration, the same as in the tests of the real wardens.
 pub(super) const LEASE: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! What is done to a run from outside, and what must be true in the end.
+//! Injects scheduled faults and user requests into a run, and checks the final state.
 
 use std::hash::Hash;
 
@@ -56,7 +56,7 @@ impl World {
         }
     }
 
-    /// The family of this number, or one of those that run now where they are tasks.
+    /// Resolves a family number from the fault schedule. If families are tasks, it picks one that is currently running.
     fn family(&self, number: usize) -> Option<usize> {
         if self.cluster.is_none() {
             return Some(number);
@@ -124,21 +124,21 @@ impl World {
         }
     }
 
-    /// When all is well, a move is made whatever became of those before.
+    /// Checks that the final migrations succeeded after healing, whatever happened to earlier ones.
     fn check_last_orders(&mut self) {
         for family in 0..self.homes.len() {
             let home = &self.homes[family];
             let (at, residence) = (home.seat_node(&self.stage), home.warden.residence());
             let wanted = self.last_orders[family].filter(|_| self.stage.witness.job(family) == Job::Runs);
             if wanted.is_some_and(|to| to != at || !residence.is_settled()) {
-                let wrong = format!("the last order to n{wanted:?} left the family at n{at}: {residence:?}");
+                let wrong = format!("the final move to n{wanted:?} left the family at n{at}: {residence:?}");
                 self.stage.witness.complain(|| wrong);
             }
         }
         self.stage.witness.is_enough = true;
     }
 
-    /// In a run that asks for progress everything is over now.
+    /// Ends the run. In liveness mode, checks that everything has finished.
     fn census(&mut self) {
         self.is_over = true;
         if self.mode == Mode::Safety {
@@ -146,7 +146,7 @@ impl World {
         }
         for family in 0..self.homes.len() {
             if self.stage.witness.job(family) == Job::Runs {
-                let wrong = format!("the job of family {family} does not end: {:?}", self.homes[family]);
+                let wrong = format!("the job of family {family} never finished: {:?}", self.homes[family]);
                 self.stage.witness.complain(|| wrong);
             }
         }
@@ -154,11 +154,11 @@ impl World {
             cluster.check(&mut self.stage);
         }
         if let Some(guest) = self.guests.values().find(|guest| guest.end.is_none()) {
-            let wrong = format!("a guest warden is left: {guest:?}");
+            let wrong = format!("a guest warden is still running: {guest:?}");
             self.stage.witness.complain(|| wrong);
         }
         if let Some(agent) = self.agents.iter().find(|agent| !agent.is_idle()) {
-            let wrong = format!("an order does not end: {agent:?}");
+            let wrong = format!("a move request never finished: {agent:?}");
             self.stage.witness.complain(|| wrong);
         }
     }

@@ -1,5 +1,6 @@
-//! Jobs: families that are tasks of the real queue, which the servers agree on. What an agent does about them is what the
-//! [table](jobs::step) says. Records and the programs' parents outlive it, and records outlive the node.
+//! Simulated jobs: families that are tasks of the real, replicated queue. Agents handle them according to the real
+//! [transition table](jobs::step). Task records and parent processes survive an agent, and records also survive the
+//! node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,17 +23,17 @@ pub(super) struct Cluster {
     servers: Servers,
     desks: Vec<Desk>,
     submitted: Vec<Request>,
-    /// The family of each attempt that has begun.
+    /// The family of each attempt that has started.
     pub(super) families: BTreeMap<Attempt, usize>,
 }
 
-/// What a node has to do with tasks.
+/// The task-related state of one node.
 #[derive(Default)]
 struct Desk {
-    /// What its agent has asked for and not heard of yet; the next agent knows nothing of it.
+    /// The agent's requests to the queue that have no outcome yet; lost when the agent restarts.
     asked: BTreeMap<Attempt, Request>,
     disk: BTreeMap<Attempt, Recorded>,
-    /// Parents that were started and have done nothing yet.
+    /// Parent processes that have been spawned but have not started their program yet.
     parents: Vec<Attempt>,
 }
 
@@ -50,7 +51,7 @@ impl Cluster {
         self.servers.ask(Command::Queue(command))
     }
 
-    /// Somebody submits a job: an array, or a single task.
+    /// Submits a job, which is either an array or a single task.
     pub(super) fn submit(&mut self, stage: &mut Stage) {
         let is_array = stage.random.in_thousand(300);
         let spec = Spec {
@@ -65,13 +66,13 @@ impl Cluster {
         self.submitted.push(request);
     }
 
-    /// Somebody does not want a job any more, which may not exist.
+    /// Cancels a random job ID, which may not exist.
     pub(super) fn cancel(&mut self, stage: &mut Stage) {
         let (job, at_unix_ms) = (stage.random.within(1, 4), stage.now / 1000);
         self.ask(queue::Command::Cancel { job, index: None, by: 0, at_unix_ms });
     }
 
-    /// A node stops at once; its disk is as it was.
+    /// Simulates a power loss on a node: everything stops, and only its disk survives.
     pub(super) fn lose_power(&mut self, node: usize) {
         self.servers.end(node);
         let desk = &mut self.desks[node];
@@ -81,7 +82,7 @@ impl Cluster {
         }
     }
 
-    /// An agent has begun, and knows what is on the disk.
+    /// Resets a node's state after its agent restarts, keeping only what is on disk.
     fn begin(&mut self, stage: &Stage, node: usize) {
         let desk = &mut self.desks[node];
         desk.asked.clear();
@@ -90,7 +91,7 @@ impl Cluster {
         }
     }
 
-    /// An agent looks at everything that is its own, and at what waits; the families that are to end.
+    /// Lets an agent advance its own tasks and claim waiting ones. Returns the families that must be killed.
     fn look(&mut self, stage: &mut Stage, node: usize) -> Vec<usize> {
         let Some(state) = self.servers.state(node) else { return Vec::new() };
         let desk = &self.desks[node];
@@ -148,7 +149,7 @@ impl Cluster {
         None
     }
 
-    /// All is well, and everything is over: is it what was wanted?
+    /// Checks the final state of the queue against what was submitted and what happened to the programs.
     pub(super) fn check(&self, stage: &mut Stage) {
         if let Err(wrong) = self.compare(stage) {
             stage.witness.complain(|| wrong);
@@ -156,35 +157,35 @@ impl Cluster {
     }
 
     fn compare(&self, stage: &Stage) -> Result<(), String> {
-        let state = self.servers.latest().ok_or("no server is there")?;
+        let state = self.servers.latest().ok_or("no Raft server is running")?;
         if self.servers.waits() > 0 {
-            return Err(format!("{} clients have no answer", self.servers.waits()));
+            return Err(format!("{} client requests never got a reply", self.servers.waits()));
         }
         let submitted = |request: &Request| match state.outcome(request) {
             Some(Ok(Reply::Queue(queue::Reply::Submitted { job }))) => Ok(job),
-            other => Err(format!("a job was submitted, with the outcome {other:?}")),
+            other => Err(format!("a job submission had the unexpected outcome {other:?}")),
         };
         let submitted: BTreeSet<u64> = self.submitted.iter().map(submitted).collect::<Result<_, _>>()?;
         let known: BTreeSet<u64> = state.queue.jobs().map(|job| job.id).collect();
         if known != submitted || submitted.len() != self.submitted.len() {
-            return Err(format!("jobs {submitted:?} were submitted, and there are {known:?}"));
+            return Err(format!("jobs {submitted:?} were submitted, but the queue has {known:?}"));
         }
         if let Some(job) = state.queue.live().next() {
-            return Err(format!("a job does not end: {job:?}"));
+            return Err(format!("a job never finished: {job:?}"));
         }
         for job in state.queue.jobs() {
             for (index, task) in job.all_touched() {
                 let id = TaskId { job: job.id, index };
                 self.compare_end(stage, (id, task.attempt), task.state.end())?;
                 if let Some(skipped) = (0..task.attempt).find(|it| !self.families.contains_key(&(id, *it))) {
-                    return Err(format!("attempt {skipped} of {id} was left out"));
+                    return Err(format!("attempt {skipped} of {id} was never started"));
                 }
             }
         }
         Ok(())
     }
 
-    /// What the queue says of an attempt is what has become of its program.
+    /// Checks that the result that the queue has for an attempt matches what happened to its program.
     fn compare_end(&self, stage: &Stage, attempt: Attempt, end: Option<&End>) -> Result<(), String> {
         let job = self.families.get(&attempt).map(|family| stage.witness.job(*family));
         let agrees = match end {
@@ -195,12 +196,12 @@ impl Cluster {
             Some(End::Lost { .. }) => job.is_some_and(|job| job != Job::Runs),
             _ => false,
         };
-        agrees.then_some(()).ok_or_else(|| format!("{attempt:?} ended as {end:?}, its program as {job:?}"))
+        agrees.then_some(()).ok_or_else(|| format!("the queue says that {attempt:?} ended as {end:?}, but its program ended as {job:?}"))
     }
 }
 
 impl World {
-    /// A moment is over at a node that is part of a cluster.
+    /// Runs one periodic tick on a node that is part of a cluster.
     pub(super) fn tend(&mut self, node: usize) {
         let Some(mut cluster) = self.cluster.take() else { return };
         self.stage.put(self.stage.now + TICK * 1000 / self.nodes[node].rate, Due::Tend(node));
@@ -224,7 +225,7 @@ impl World {
         self.spread(node, messages);
     }
 
-    /// A server hears another one.
+    /// Delivers a Raft message to a node's server.
     pub(super) fn confer(&mut self, node: usize, message: &cluster::rows::Message) {
         let Some(cluster) = &mut self.cluster else { return };
         let messages = cluster.servers.hear(&mut self.stage, node, message);
@@ -233,13 +234,13 @@ impl World {
 
     fn spread(&mut self, node: usize, messages: Vec<cluster::rows::Message>) {
         for message in messages {
-            // Numbers in the log are those of the nodes, from 1.
+            // Raft IDs are the node indices plus 1.
             let to = usize::try_from(message.to - 1).unwrap_or(0);
             self.transmit(node, Address::Server(node), Address::Server(to), Word::Raft(Box::new(message)));
         }
     }
 
-    /// What happens at a node without any agent: parents start their programs and write down how those end.
+    /// Runs the parent processes on a node, which need no agent: they start their programs and record how those exit.
     fn live(&mut self, cluster: &mut Cluster, node: usize) {
         for attempt in std::mem::take(&mut cluster.desks[node].parents) {
             if self.stage.random.in_thousand(500) {
@@ -265,16 +266,16 @@ impl World {
         let of_task = cluster.families.iter().filter(|((task, _), _)| *task == attempt.0);
         let running = of_task.filter(|(_, family)| self.stage.witness.job(**family) == Job::Runs);
         if let Some((other, _)) = running.into_iter().next() {
-            self.stage.witness.complain(|| format!("{attempt:?} begins while {other:?} runs"));
+            self.stage.witness.complain(|| format!("{attempt:?} started while {other:?} is still running"));
         }
         let threads = usize::try_from(self.stage.random.within(1, 4)).unwrap_or(1);
         let family = self.begin(node, threads);
         if cluster.families.insert(attempt, family).is_some() {
-            self.stage.witness.complain(|| format!("{attempt:?} begins twice"));
+            self.stage.witness.complain(|| format!("{attempt:?} started twice"));
         }
     }
 
-    /// Makes sure that nothing of a family runs.
+    /// Kills a family if it is still running.
     fn finish(&mut self, family: usize) {
         self.enter(Address::Home(family));
         self.homes[family].end(&mut self.stage, Job::Killed);
@@ -282,5 +283,5 @@ impl World {
     }
 }
 
-/// What a program ends with whose guest was lost.
+/// Exit code of a program whose guest was lost.
 const LOST_CODE: u8 = 75;

@@ -1,4 +1,4 @@
-//! Sees everything and says what must never be: the ledger of each family's calls, the epochs granted, the end of each job.
+//! The invariant checker. It tracks each family's executed calls, the epochs granted and the end of each job.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use super::body::{Body, Reply, Thread};
 use super::random::mix;
 use super::word::Call;
 
-/// What becomes of a job.
+/// State of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Job {
     Runs,
     Exited,
     Killed,
-    /// With status 75 and a reason.
+    /// The family was lost; the program exits with status 75 and a reason.
     Lost,
 }
 
@@ -36,9 +36,9 @@ struct Family {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Witness {
     families: Vec<Family>,
-    /// The first thing that was wrong.
+    /// The first invariant violation, if any.
     pub(super) wrong: Option<String>,
-    /// Programs are to come to their end.
+    /// Whether programs should exit after their next call.
     pub(super) is_enough: bool,
     pub(super) calls: u64,
     pub(super) moves: u64,
@@ -58,14 +58,16 @@ impl Witness {
         self.families[family].job
     }
 
-    /// Home executes a call: each once, in order, and for the one body whose history is that of the ledger.
+    /// Records a call's execution at home, checking that it is the next in order and that the body's history matches
+    /// the ledger.
     pub(super) fn execute(&mut self, family: usize, call: &Call) -> Reply {
         let Family { threads, job, .. } = &mut self.families[family];
         let ledger = &mut threads[call.thread];
         let done = ledger.asked.len() as u64;
         if call.seq != done + 1 || call.history != ledger.history || *job != Job::Runs {
             let wrong =
-                format!("call {call:?} is executed after {done} calls of {:x}, {job:?}", ledger.history);
+                format!("unexpected call {call:?}: the ledger has {done} calls with history {:x}, and the job \
+                 is {job:?}", ledger.history);
             self.complain(|| wrong);
             return Reply::default();
         }
@@ -76,7 +78,7 @@ impl Witness {
         Reply { value: mix(call.asked, 5), is_last: self.is_enough }
     }
 
-    /// A thread is about to learn the reply to its call: it must be the one to that call.
+    /// Checks that the reply that a thread is about to receive belongs to its outstanding call.
     pub(super) fn learn(&mut self, family: usize, number: usize, thread: &Thread, reply: Reply) {
         let ledger = &self.families[family].threads[number];
         let executed = usize::try_from(thread.calls).ok().and_then(|calls| ledger.asked.get(calls)).copied();
@@ -85,16 +87,17 @@ impl Witness {
             || executed.map(|asked| mix(asked, 5)) != Some(reply.value)
         {
             let wrong =
-                format!("thread {number} is told {reply:?} for {thread:?}, executed was {executed:?}");
+                format!("thread {number} received {reply:?} in state {thread:?}, but the executed call was \
+                 {executed:?}");
             self.complain(|| wrong);
         }
     }
 
-    /// Home tells a seat that this epoch counts there.
+    /// Records that home granted `epoch` to a location, checking that it was not granted to another one.
     pub(super) fn grant(&mut self, family: usize, epoch: Epoch, seat: Seat) {
         let former = *self.families[family].granted.entry(epoch).or_insert(seat);
         if former != seat {
-            self.complain(|| format!("epoch {epoch} is granted to {former:?} and to {seat:?}"));
+            self.complain(|| format!("epoch {epoch} was granted to both {former:?} and {seat:?}"));
         }
     }
 
@@ -102,7 +105,7 @@ impl Witness {
         self.families[family].granted.get(&epoch) == Some(&seat)
     }
 
-    /// The body that counts must be the one that the ledger tells of.
+    /// Checks that the current body matches the ledger of executed calls.
     pub(super) fn compare(&mut self, family: usize, body: &Body) {
         let Family { threads, job, .. } = &self.families[family];
         if *job != Job::Runs {
@@ -115,7 +118,7 @@ impl Witness {
                 || thread.calls + 1 == done && ahead == Some(ledger.history)
         };
         if !body.threads.iter().zip(threads).all(agrees) {
-            let wrong = format!("the body that counts is {body:?}, its ledger {threads:?}");
+            let wrong = format!("the current body {body:?} does not match its ledger {threads:?}");
             self.complain(|| wrong);
         }
     }
@@ -124,11 +127,11 @@ impl Witness {
         self.families[family].threads.iter().all(|ledger| ledger.is_over)
     }
 
-    /// A job ends, once.
+    /// Records the end of a job, checking that it ends only once.
     pub(super) fn end(&mut self, family: usize, job: Job) {
         let before = std::mem::replace(&mut self.families[family].job, job);
         if before != Job::Runs {
-            self.complain(|| format!("a job that is {before:?} becomes {job:?}"));
+            self.complain(|| format!("a job ended twice: first as {before:?}, then as {job:?}"));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What the actors of the simulation say to each other, and what they wait for.
+//! The addresses, messages and timers of the simulation's actors.
 
 use std::hash::{Hash, Hasher};
 use std::mem::discriminant;
@@ -10,14 +10,14 @@ use wardens::control::{FromWarden, ToWarden};
 
 use super::body::{Body, Reply};
 
-/// An actor. Whoever joins the simulation gets a variant of its own.
+/// The address of an actor. Each kind of actor has its own variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) enum Address {
     /// The agent of this node.
     Agent(usize),
-    /// That agent's part in what the cluster agrees on.
+    /// The Raft server in this node's agent.
     Server(usize),
-    /// The home warden of this family, with the program's original.
+    /// The home warden of this family, with the original process.
     Home(usize),
     /// The guest warden of this incarnation, with its body.
     Guest(u64),
@@ -25,20 +25,20 @@ pub(super) enum Address {
 
 #[derive(Clone, Debug)]
 pub(super) enum Word {
-    /// Somebody wants a family to be at a node.
+    /// A user requests migrating a family to a node.
     Order {
         family: usize,
         from: usize,
         to: usize,
     },
-    /// Somebody kills the program.
+    /// A user kills the program.
     Kill,
     /// Agent to agent: start a guest warden.
     Place {
         ticket: u64,
         family: usize,
     },
-    /// Its incarnation, if there is one.
+    /// Reply to `Place`: the new warden's incarnation, or `None` if the request was refused.
     Placed {
         ticket: u64,
         accepted: Option<u64>,
@@ -54,9 +54,9 @@ pub(super) enum Word {
     WardenLost {
         ticket: u64,
     },
-    /// With the image, for `Accept`.
+    /// A handoff request; `Accept` carries the process image.
     Ask(Ask, Option<Body>),
-    /// With the image, for `Taken`.
+    /// A handoff reply; `Taken` carries the process image.
     Answer(Answer, Option<Body>),
     Call(Call),
     Return {
@@ -68,7 +68,7 @@ pub(super) enum Word {
     Raft(Box<Message>),
     Ping,
     Pong,
-    /// A node's word: this actor is no more.
+    /// Sent by a node's agent: the addressed actor no longer exists.
     Nobody(Address),
 }
 
@@ -79,7 +79,7 @@ pub(super) struct Call {
     pub(super) thread: usize,
     pub(super) seq: u64,
     pub(super) asked: u64,
-    /// What its thread has learned, which no real call carries: for the check.
+    /// The thread's call history. Real calls do not carry it; it exists for the invariant checker.
     pub(super) history: u64,
 }
 
@@ -108,27 +108,27 @@ impl Hash for Word {
     }
 }
 
-/// What an actor has asked to be woken for.
+/// The reason for which an actor set a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Timer {
-    /// A mover's deadline may be over.
+    /// A mover's deadline may have passed.
     Mover,
-    /// Hands are done with this.
+    /// The driver has finished this request.
     Hands(Ask),
-    /// Look for signs of life.
+    /// Time for a guest warden to check its lease.
     Look,
-    /// A thread has computed enough, in this run of its body.
+    /// A thread has finished computing; valid only if its body's `run_id` is unchanged.
     Compute { thread: usize, run: u64 },
-    /// A call may have to be repeated.
+    /// A call may have to be resent.
     Resend { thread: usize, seq: u64, run: u64 },
-    /// The record is written, or not.
+    /// Writing the epoch record has finished; the flag says whether it succeeded.
     Recorded(Epoch, bool),
-    /// This step takes too long.
+    /// This handoff step has timed out.
     TimeUp(u64),
-    /// What was asked may not have been heard.
+    /// The request of this handoff step may have been lost and should be resent.
     Retry(u64),
-    /// Show that this side lives, and look for the other one.
+    /// Time to send heartbeats and check the peers' liveness.
     Pulse,
-    /// A call is executed now.
+    /// A system call completes now.
     CallDone { thread: usize, seq: u64 },
 }

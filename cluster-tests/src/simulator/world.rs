@@ -1,4 +1,4 @@
-//! One run: nodes with their agents and wardens, and the loop that lets one thing happen after the other.
+//! One simulation run: the nodes with their agents and wardens, and the event loop.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -19,7 +19,7 @@ use super::{Mode, Outcome, servers};
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) is_up: bool,
-    /// In thousandths.
+    /// Clock speed, in thousandths of real time.
     pub(super) rate: u64,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct World {
     pub(super) stage: Stage,
     pub(super) nodes: Vec<Node>,
     pub(super) agents: Vec<Agent>,
-    /// In some runs families are tasks of jobs that the cluster has agreed on.
+    /// The replicated job queue, in runs where families are tasks.
     pub(super) cluster: Option<Cluster>,
     pub(super) homes: Vec<Home>,
     pub(super) guests: BTreeMap<u64, Guest>,
@@ -35,7 +35,7 @@ pub(super) struct World {
     pub(super) trace: Trace,
     events: u64,
     pub(super) is_over: bool,
-    /// Where each family was ordered last, once all was well.
+    /// Target node of each family's final migration after healing.
     pub(super) last_orders: Vec<Option<usize>>,
 }
 
@@ -46,7 +46,7 @@ impl World {
         let size = Size { nodes, families: usize::try_from(random.within(1, 3)).unwrap_or(1) };
         let network = Network::new(nodes, &mut random);
         let points = Points::new(&mut random);
-        // One clock of a cluster goes wrong, by up to a tenth.
+        // In half of the runs, one node's clock drifts by up to 10 %.
         let mut rates = vec![1000; nodes];
         if random.in_thousand(500) {
             let node = usize::try_from(random.below(nodes as u64)).unwrap_or(0);
@@ -82,7 +82,7 @@ impl World {
         world
     }
 
-    /// A program begins at this node.
+    /// Starts a program on this node and returns its family number.
     pub(super) fn begin(&mut self, node: usize, threads: usize) -> usize {
         let family = self.homes.len();
         self.stage.witness.add(threads);
@@ -94,7 +94,7 @@ impl World {
         family
     }
 
-    /// All nodes agree on jobs from now on, and somebody submits some.
+    /// Creates the replicated job queue and schedules some job submissions.
     fn found(&mut self) {
         self.cluster = Some(Cluster::new(self.nodes.len()));
         for node in 0..self.nodes.len() {
@@ -121,7 +121,7 @@ impl World {
             }
         }
         if self.events > EVENTS_MAX {
-            self.stage.witness.complain(|| "the run does not end".to_owned());
+            self.stage.witness.complain(|| "the run exceeded the event limit".to_owned());
         }
         Outcome {
             wrong: self.stage.witness.wrong.map(|wrong| format!("at {} us: {wrong}", self.stage.now)),
@@ -142,7 +142,7 @@ impl World {
         }
     }
 
-    /// `None`: nobody is there.
+    /// Returns the actor's current generation, or `None` if it is not running.
     pub(super) fn life(&self, address: Address) -> Option<u64> {
         if !self.nodes[self.node_of(address)].is_up {
             return None;
@@ -160,7 +160,7 @@ impl World {
         }
     }
 
-    /// What follows happens at this actor's node.
+    /// Switches the context to the clock of this actor's node.
     pub(super) fn enter(&mut self, address: Address) {
         self.stage.rate = self.nodes[self.node_of(address)].rate;
     }
@@ -172,7 +172,7 @@ impl World {
         if self.life(to).is_none() {
             let is_question = !matches!(word, Word::Nobody(_));
             if self.nodes[node].is_up && self.agents[node].is_up && is_question {
-                // Its agent says that there is nobody.
+                // The node's agent replies that the actor does not exist.
                 self.transmit(node, to, from, Word::Nobody(to));
             }
             return;
@@ -196,7 +196,7 @@ impl World {
         self.look_at(to);
     }
 
-    /// Only where it is the bug: to whom a word comes instead.
+    /// Injects [`Bug::AnyIncarnationHears`]: redirects a message for a dead warden to a live one on the same node.
     fn misled(&self, to: Address) -> Address {
         let Address::Guest(incarnation) = to else { return to };
         if !self.stage.has(Bug::AnyIncarnationHears) || self.life(to).is_some() {
@@ -224,7 +224,7 @@ impl World {
         self.look_at(at);
     }
 
-    /// Does what an actor has wished for in its step.
+    /// Applies the effects that an actor queued during its step.
     pub(super) fn grant(&mut self, actor: Address) {
         let node = self.node_of(actor);
         let mut dies = false;
@@ -281,21 +281,21 @@ impl World {
         }
     }
 
-    /// Its init ends the body when the warden is gone.
+    /// Kills a guest warden; the family's init process then kills the body.
     pub(super) fn end_guest(&mut self, incarnation: u64) {
         let outlives = self.stage.has(Bug::BodyOutlivesWarden);
         if let Some(guest) = self.guests.get_mut(&incarnation) {
             if outlives && guest.is_computing() {
                 self.stage
                     .witness
-                    .complain(|| format!("the body of warden {incarnation} lives on without it"));
+                    .complain(|| format!("the body of warden {incarnation} outlived it"));
             }
             guest.end.get_or_insert(End::Crashed);
         }
     }
 }
 
-/// Follows everything that happens: equal runs, equal sums.
+/// A running hash of all events, so that identical runs have identical hashes.
 pub(super) struct Trace(u64);
 
 impl Hasher for Trace {
@@ -316,13 +316,13 @@ impl Hasher for Trace {
     }
 }
 
-/// A few runs cost more, so that not all are of this kind.
+/// Returns whether this seed's run has a job queue. Such runs are expensive, so only a few do.
 fn has_cluster(seed: u64) -> bool {
     seed % 64 >= 62
 }
 
-/// Until an agent that was killed is started again.
+/// Delay before a killed agent is restarted.
 const AGENT_PAUSE_US: Time = 2_000_000;
 
-/// Of one run.
+/// Maximum number of events in one run.
 const EVENTS_MAX: u64 = 100_000;

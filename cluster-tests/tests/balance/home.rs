@@ -1,4 +1,4 @@
-//! Programs that wait for each other more than they compute.
+//! Placement of programs that spend more time waiting for each other than computing.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -7,8 +7,8 @@ use cluster_tests::support::{PATIENCE, place, wait_for};
 
 use super::{events, put, run, three_nodes};
 
-/// Two programs pass a byte to and fro. Where each is alone, every byte goes through their home, so both come back
-/// there as soon as nobody holds them where they were put, and stay.
+/// Two programs pass a byte back and forth. While they are at different guests, every byte goes through their home, so
+/// both come home as soon as they are unpinned, and stay there.
 pub(crate) fn two_that_exchange_messages() {
     let lab = three_nodes();
     let home = lab.node(1);
@@ -22,7 +22,7 @@ pub(crate) fn two_that_exchange_messages() {
         assert_eq!(
             place(&lab, program.pid()).unwrap().0,
             node,
-            "a person has put it there:\n{}",
+            "a manually moved process should stay pinned:\n{}",
             events(&lab)
         );
         let unpinned = home.homing(&["unpin", &program.pid().to_string()]).unwrap();
@@ -30,7 +30,7 @@ pub(crate) fn two_that_exchange_messages() {
     }
     let at_home =
         || programs.iter().all(|program| place(&lab, program.pid()).is_some_and(|(at, _)| at == "n1"));
-    wait_for("both at home", at_home);
+    wait_for("both programs to come home", at_home);
     let since = Instant::now();
     while since.elapsed() < Duration::from_secs(8) {
         assert!(at_home(), "{}", events(&lab));
@@ -39,7 +39,7 @@ pub(crate) fn two_that_exchange_messages() {
     println!("{}", events(&lab));
 }
 
-/// With a direct way home is of no use to them: the one that may move goes to the other.
+/// Two programs that use a direct channel gain nothing at home, so the unpinned one migrates to its peer's node.
 pub(crate) fn follows_its_direct_way() {
     let lab = three_nodes();
     let parent = run(lab.node(1), &["python3", "-c", PAIR]);
@@ -47,9 +47,9 @@ pub(crate) fn follows_its_direct_way() {
     let child = String::from_utf8(parent.output_so_far()).unwrap().trim().parse().unwrap();
     put(&lab, child, "n2");
     put(&lab, parent.pid(), "n3");
-    wait_for("the way", || lab.node(1).homing(&["flows"]).unwrap().text().contains("unix, direct"));
+    wait_for("the direct channel", || lab.node(1).homing(&["flows"]).unwrap().text().contains("unix, direct"));
     assert_eq!(lab.node(1).homing(&["unpin", &parent.pid().to_string()]).unwrap().code, 0);
-    wait_for("a move", || place(&lab, parent.pid()).is_some_and(|(at, _)| at != "n3"));
+    wait_for("the parent to leave n3", || place(&lab, parent.pid()).is_some_and(|(at, _)| at != "n3"));
     assert_eq!(place(&lab, parent.pid()).unwrap().0, "n2", "{}", events(&lab));
 }
 

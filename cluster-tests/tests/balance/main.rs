@@ -1,4 +1,4 @@
-//! Real programs that move by load, without being told.
+//! Automatic load balancing of real programs.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod drain;
@@ -16,16 +16,16 @@ use cluster_tests::support::{is_full, try_to_migrate, wait_for};
 fn main() -> ExitCode {
     let tests = Tests::new()
         .on_namespaces("programs_spread_out_and_then_stay", spread::programs_spread_out_and_then_stay)
-        .on_namespaces("two_that_exchange_messages_end_at_one_node", home::two_that_exchange_messages)
-        .on_namespaces("a_program_follows_its_direct_way", home::follows_its_direct_way)
-        .on_namespaces("a_node_is_emptied_while_programs_run", drain::a_node_is_emptied_while_programs_run)
+        .on_namespaces("two_communicating_programs_end_up_on_one_node", home::two_that_exchange_messages)
+        .on_namespaces("a_program_migrates_to_its_direct_channel_peer", home::follows_its_direct_way)
+        .on_namespaces("drain_empties_a_node_while_programs_run", drain::a_node_is_emptied_while_programs_run)
         .on_namespaces(
-            "a_family_leaves_without_its_first_process",
+            "drain_moves_a_family_whose_first_process_has_exited",
             drain::a_family_leaves_without_its_first_process,
         )
-        .on_namespaces("a_node_without_memory_makes_room", memory::a_node_without_memory_makes_room)
-        .on_namespaces("an_owner_has_the_machine_back", drain::an_owner_has_the_machine_back);
-    // It takes ten minutes, and the machine for itself.
+        .on_namespaces("a_node_low_on_memory_migrates_a_program_away", memory::a_node_without_memory_makes_room)
+        .on_namespaces("reclaim_frees_the_cpus_and_evicts_guest_processes", drain::an_owner_has_the_machine_back);
+    // This test takes ten minutes and needs the whole machine.
     let share = share::forty_programs_share_four_unequal_nodes;
     let tests = if is_full() {
         tests.on_each_ground("forty_programs_share_four_unequal_nodes", share)
@@ -35,40 +35,40 @@ fn main() -> ExitCode {
     tests.run()
 }
 
-/// Three nodes with a processor each, where programs move by load.
+/// Starts three nodes with one CPU each and load balancing enabled.
 fn three_nodes() -> Lab {
     let lab = Lab::new(Ground::Namespaces, 3).unwrap();
     lab.start_balancing(&["--part", "--cpus", "1", "--speed", "1"]).unwrap();
     lab
 }
 
-/// Starts a program as a user would who wants it to move.
+/// Starts a program with `homing run`, so that it can be migrated.
 fn run(node: &LabNode, command: &[&str]) -> Running {
     let args = [&["run", "--"], command].concat();
     let running = node.exec(&Program::new(homing().unwrap()).args(&args)).unwrap();
     let name = || std::fs::read_to_string(format!("/proc/{}/comm", running.outer_pid())).unwrap_or_default();
-    // `homing` itself does not move; it registers, and then becomes the program.
-    wait_for("the program", || !name().starts_with("lab-homing") && !name().starts_with("sh"));
+    // Wait for the exec: `homing run` registers the process and then executes the program.
+    wait_for("the program to start", || !name().starts_with("lab-homing") && !name().starts_with("sh"));
     running
 }
 
-/// Moves a program by hand, also if it is just on its way by itself.
+/// Migrates a program manually, retrying while an automatic migration is in progress.
 fn put(lab: &Lab, pid: u32, to: &str) {
-    wait_for("a move by hand", || match try_to_migrate(lab, pid, to) {
+    wait_for("a manual migration", || match try_to_migrate(lab, pid, to) {
         Ok(()) => true,
         Err(reason) if reason.contains("busy: moving") => false,
         Err(reason) => panic!("{reason}"),
     });
 }
 
-/// What `n1` lists.
+/// Returns the processes that `homing ps` lists at `n1`.
 fn processes(lab: &Lab) -> Vec<serde_json::Value> {
     let listed = lab.node(1).homing(&["ps", "--json"]).unwrap();
     let listed: serde_json::Value = serde_json::from_slice(&listed.output).unwrap_or_default();
     listed["processes"].as_array().cloned().unwrap_or_default()
 }
 
-/// What has happened, for whoever has to find out why a test failed.
+/// Returns the event log, for failure messages.
 fn events(lab: &Lab) -> String {
     lab.node(1).homing(&["events"]).unwrap().text()
 }

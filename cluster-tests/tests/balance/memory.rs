@@ -1,4 +1,4 @@
-//! Programs that together want more memory than their node has.
+//! Programs that together need more memory than their node has.
 
 use std::time::{Duration, Instant};
 
@@ -7,44 +7,45 @@ use cluster_tests::support::{processor_time, wait_for};
 
 use super::{events, processes};
 
-/// Programs that do nothing but hold memory fill their node, as long as they may not leave it. Once they may, it sends one
-/// of them away before the kernel kills any.
+/// Idle programs fill their node's memory while they are pinned. Once they are unpinned, the node migrates one away
+/// before the OOM killer kills any.
 pub(crate) fn a_node_without_memory_makes_room() {
     let lab = Lab::new(Ground::Namespaces, 2).unwrap();
     let group = Group::new(Limit::Memory(LIMIT_BYTES)).unwrap();
     let home = lab.node(1);
     group.take(home.init_pid()).unwrap();
-    // So many that nobody leaves for want of them.
+    // Declare enough CPUs that no program migrates because of CPU load.
     lab.start_balancing(&["--part", "--cpus", "64", "--speed", "1"]).unwrap();
     group.take(home.agent_pid().unwrap()).unwrap();
     let mut running: Vec<Running> = Vec::new();
     while group.memory_bytes().unwrap() < FULL_BYTES {
         let began = group.memory_bytes().unwrap();
-        // Each takes half of what is missing: the last one must not take more than there is.
+        // Each program takes half of the remainder, so that the last one does not exceed the limit.
         let held = ((FULL_BYTES - began) / 2).max(HELD_MIN_BYTES);
         running.push(hold(home, &group, held));
-        wait_for("memory in use", || group.memory_bytes().unwrap() >= began + held);
+        wait_for("the program to allocate its memory", || group.memory_bytes().unwrap() >= began + held);
     }
     wait_for_rest(&running);
     running.iter().for_each(|program| order(home, "unpin", program));
     println!("{} programs hold {} MiB", running.len(), group.memory_bytes().unwrap() >> 20);
     let left = || processes(&lab).iter().filter(|process| process["at"] == "n2").count();
-    wait_for("a program that leaves", || left() > 0);
-    wait_for("some memory", || group.memory_bytes().unwrap() < FULL_BYTES);
+    wait_for("a program to migrate to n2", || left() > 0);
+    wait_for("memory usage to drop", || group.memory_bytes().unwrap() < FULL_BYTES);
     println!("{}", events(&lab));
-    assert!(events(&lab).contains("for want of memory"), "{}", events(&lab));
+    assert!(events(&lab).contains("the node is low on memory"), "{}", events(&lab));
     for mut program in running {
-        assert!(!program.has_ended().unwrap(), "one was killed");
+        assert!(!program.has_ended().unwrap(), "a program was killed");
     }
 }
 
-/// Whoever takes its memory computes, and would leave as one that has just begun, not for want of memory.
+/// Waits until the programs are idle. Allocating uses CPU time, which could trigger a migration for CPU load instead of
+/// memory.
 fn wait_for_rest(running: &[Running]) {
     let ran = || -> Vec<Duration> {
         running.iter().map(|program| processor_time(program.outer_pid()).unwrap()).collect()
     };
     let (mut since, mut before) = (Instant::now(), ran());
-    wait_for("programs that rest", || {
+    wait_for("the programs to become idle", || {
         let now = ran();
         if now.iter().zip(&before).any(|(now, before)| *now - *before > AT_REST) {
             (since, before) = (Instant::now(), now);
@@ -58,7 +59,7 @@ fn order(home: &LabNode, verb: &str, program: &Running) {
     assert_eq!(done.code, 0, "{}", String::from_utf8_lossy(&done.errors));
 }
 
-/// A program that takes its memory only once it belongs to the group.
+/// Starts a pinned program that allocates `bytes` only after it has joined the cgroup.
 fn hold(home: &LabNode, group: &Group, bytes: u64) -> Running {
     home.run(&["rm", "-f", GO]).unwrap();
     let program = homing().unwrap().to_string_lossy().into_owned();
@@ -71,19 +72,19 @@ fn hold(home: &LabNode, group: &Group, bytes: u64) -> Running {
     running
 }
 
-/// What the node has: small enough to be full soon.
+/// Memory limit of the node, small enough to fill quickly.
 const LIMIT_BYTES: u64 = 3 << 30;
 
-/// Above this it has to make room; the rest is for its agent.
+/// Usage above which the node must migrate a program away. The remainder is for its agent.
 const FULL_BYTES: u64 = LIMIT_BYTES / 1000 * 972;
 
 const HELD_MIN_BYTES: u64 = 4 << 20;
 
-/// Processor time within [`FORGOTTEN_AFTER`] of a program that computes nothing, but looks at its memory now and then.
+/// Maximum CPU time within [`LOAD_DECAY_TIME`] for an idle program, which still touches its memory occasionally.
 const AT_REST: Duration = Duration::from_millis(500);
 
-/// An agent's smoothed figures have nearly forgotten by then what was before.
+/// Time after which earlier load has almost no effect on an agent's smoothed figures.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
 
-/// The program may begin.
+/// File whose creation lets the program start.
 const GO: &str = "/tmp/go";

@@ -7,16 +7,16 @@ use cluster_tests::support::PATIENCE;
 
 use super::{events, run};
 
-/// Forty programs that compute start at once at one node. They are done nearly as soon as if all processors had been
-/// busy with nothing else from the start, and each agent finds out by itself what its node has.
+/// Forty CPU-bound programs start together at one node. They finish almost as soon as if all CPUs had been fully used
+/// from the start. Each agent detects its node's CPU limit by itself.
 pub(crate) fn forty_programs_share_four_unequal_nodes(ground: Ground) {
     let mut parts: Vec<f64> = (0..ROUNDS).map(|_| share(ground)).collect();
     parts.sort_by(f64::total_cmp);
     let median = parts[ROUNDS / 2];
-    assert!(median <= 1.25, "{median:.2} of the least time");
+    assert!(median <= 1.25, "the median run took {median:.2} times the ideal time");
 }
 
-/// How long it takes, as a part of the least time.
+/// Runs the programs once and returns the ratio of elapsed time to ideal time.
 fn share(ground: Ground) -> f64 {
     let lab = Lab::new(ground, 4).unwrap();
     let groups: Vec<Group> = CPU_THOUSANDTHS
@@ -47,12 +47,13 @@ fn share(ground: Ground) -> f64 {
     println!("{}", events(&lab));
     let part = took_s / least_s;
     println!(
-        "{PROGRAMS} programs of {WORK_S} s on {cores} processors: {took_s:.1} s, {part:.2} of the least"
+        "{PROGRAMS} programs of {WORK_S} s on {cores} CPUs: {took_s:.1} s, {part:.2} times the ideal time"
     );
     part
 }
 
-/// Gives a node so many thousandths of a processor. A container has a group of its own already, and sees it.
+/// Limits a node to `thousandths` of a CPU. A container already has its own cgroup, so that one is tightened and `None`
+/// returned.
 fn limit(ground: Ground, node: &LabNode, thousandths: u32) -> Option<Group> {
     let limit = Limit::Cpu(thousandths);
     if ground == Ground::Containers {
@@ -64,13 +65,13 @@ fn limit(ground: Ground, node: &LabNode, thousandths: u32) -> Option<Group> {
     Some(group)
 }
 
-/// The median of them counts.
+/// Number of runs; the test checks their median.
 const ROUNDS: usize = 3;
 
-/// What each node has, in thousandths of a processor: a machine with two of them has the rest for the test and the network.
+/// CPU limit of each node, in thousandths of a CPU. On a two-CPU machine the rest is left for the test and the network.
 const CPU_THOUSANDTHS: [u32; 4] = [800, 500, 300, 200];
 
 const PROGRAMS: u32 = 40;
 
-/// Processor time that each program needs, in seconds.
+/// CPU time that each program needs, in seconds.
 const WORK_S: u32 = 8;

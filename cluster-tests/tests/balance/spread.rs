@@ -1,4 +1,4 @@
-//! More programs than one node has processors for.
+//! Spreading of more programs than one node has CPUs for.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -9,8 +9,8 @@ use cluster_tests::support::{is_full, wait_for};
 
 use super::{events, processes, run, three_nodes};
 
-/// Six programs that compute start at one of three nodes with a processor each. They end up two at each, and nothing
-/// moves any more as long as all of them run. Each prints what it prints where nobody moves it.
+/// Six CPU-bound programs start at one of three single-CPU nodes. They end up two per node, and nothing migrates again
+/// while all of them run. Each prints the same output as a native run.
 pub(crate) fn programs_spread_out_and_then_stay() {
     let lab = three_nodes();
     let home = lab.node(1);
@@ -21,22 +21,22 @@ pub(crate) fn programs_spread_out_and_then_stay() {
     let mut running: Vec<Running> = (0..6).map(|_| run(home, &args)).collect();
 
     wait_for("two programs at each node", || places(&lab).values().eq(&[2, 2, 2]));
-    println!("two at each node after {:.1?}", started.elapsed());
+    println!("two programs at each node after {:.1?}", started.elapsed());
     let moves = count_moves(&lab);
     let steady = Instant::now();
     while !running.iter_mut().any(|program| program.has_ended().unwrap()) {
         assert_eq!(
             count_moves(&lab),
             moves,
-            "moves in {:?} of a steady load:\n{}",
+            "unexpected migration after {:?} of steady load:\n{}",
             steady.elapsed(),
             events(&lab)
         );
         thread::sleep(Duration::from_millis(500));
     }
-    println!("{moves} moves, and none in the {:.1?} afterwards", steady.elapsed());
+    println!("{moves} migrations, and none in the following {:.1?}", steady.elapsed());
     println!("{}", events(&lab));
-    assert!(steady.elapsed() > steady_min, "the programs are too short to tell: {:?}", steady.elapsed());
+    assert!(steady.elapsed() > steady_min, "the programs exited too soon to show a steady state: {:?}", steady.elapsed());
 
     let native = home.exec(&Program::new(&program).args(&args[1..])).unwrap().finish(PATIENCE).unwrap();
     assert_eq!(native.code, 0, "{}", native.text());
@@ -46,7 +46,7 @@ pub(crate) fn programs_spread_out_and_then_stay() {
     }
 }
 
-/// How many processes in care are at each node, by its name.
+/// Returns the number of managed processes at each node, by node name.
 fn places(lab: &Lab) -> BTreeMap<String, usize> {
     let mut places = BTreeMap::new();
     for process in processes(lab) {
@@ -57,19 +57,19 @@ fn places(lab: &Lab) -> BTreeMap<String, usize> {
     places
 }
 
-/// As they were told.
+/// Counts the migrations in the event log.
 fn count_moves(lab: &Lab) -> usize {
     events(lab).matches(": moved n").count()
 }
 
-/// Enough to be busy for a while between two lines of output.
+/// Heap size, large enough to keep a program busy between two lines of output.
 const MEBIBYTES: &str = "32";
 
-/// How often each program goes through its memory, which takes some seconds of processor time, and for how long the load
-/// has to be steady.
+/// Number of passes that each program makes over its memory (several seconds of CPU time in total), and the minimum
+/// duration of the steady state.
 const SHORT: (&str, Duration) = ("350", Duration::from_secs(10));
 
-/// With `HOMING_FULL=1`.
+/// The values of [`SHORT`] for `HOMING_FULL=1`.
 const LONG: (&str, Duration) = ("900", Duration::from_secs(60));
 
 const PATIENCE: Duration = Duration::from_secs(120);

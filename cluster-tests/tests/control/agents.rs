@@ -1,4 +1,4 @@
-//! Agents die while families are away, and nobody but their next callers notices.
+//! Killing agents while families are away affects only the commands sent to those agents.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::work::Worker;
 pub(crate) fn agents_may_die_while_families_are_away(ground: Ground) {
     let lab = cluster(ground, 3);
     let home = lab.node(1);
-    // The third one forks and runs other programs all the time.
+    // The third family forks and executes other programs continuously.
     let directory = TempDir::new().unwrap();
     home.install(&GuestProgram::Forks.build(directory.path()).unwrap(), "/tmp/forks").unwrap();
     let forks = Program::new("/tmp/forks").args(&[FORKS]);
@@ -28,7 +28,7 @@ pub(crate) fn agents_may_die_while_families_are_away(ground: Ground) {
 
     for node in lab.nodes() {
         kill(node.agent_pid().unwrap());
-        wait_for("the end of an agent", || node.agent_pid().is_none());
+        wait_for("the agent to exit", || node.agent_pid().is_none());
     }
     let since = Instant::now();
     while since.elapsed() < WITHOUT_AGENTS {
@@ -43,8 +43,8 @@ pub(crate) fn agents_may_die_while_families_are_away(ground: Ground) {
     lab.wait_for_members().unwrap();
     let places = || families.map(|(running, _)| place(&lab, running.pid()));
     let expected = families.map(|(_, node)| (lab.node(node).name().to_owned(), "away".to_owned()));
-    wait_for("the whole list of processes", || places() == expected.clone().map(Some));
-    println!("all agents are back and know all families after {:.1?}", started.elapsed());
+    wait_for("all families to be listed as away", || places() == expected.clone().map(Some));
+    println!("all agents restarted and list all families after {:.1?}", started.elapsed());
 
     for (running, node) in families {
         migrate(&lab, running.pid(), lab.node(5 - node).name());
@@ -52,12 +52,12 @@ pub(crate) fn agents_may_die_while_families_are_away(ground: Ground) {
     }
     for worker in workers {
         worker.wait_for_more();
-        println!("{} lines are those of the native run", worker.finish());
+        println!("{} output lines match the native run", worker.finish());
     }
     let moved = forks.finish(PATIENCE).unwrap();
     assert_eq!((moved.code, moved.text()), (natively.code, natively.text()));
 }
 
-/// Rounds: more than it does while the agents are dead.
+/// Number of fork rounds, enough to outlast the agents' downtime.
 const FORKS: &str = "400";
 const WITHOUT_AGENTS: Duration = Duration::from_secs(2);

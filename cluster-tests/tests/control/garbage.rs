@@ -1,4 +1,4 @@
-//! Datagrams that mean nothing, at every port of nodes with families between them.
+//! Sends garbage datagrams to every UDP port of the test's nodes while a family migrates between them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,15 +23,17 @@ pub(crate) fn garbage_on_the_ports_harms_nobody() {
         }
         worker.wait_for_more();
         migrate(&lab, worker.pid(), to);
-        println!("{sent} datagrams, then a move to {to}");
+        println!("sent {sent} garbage datagrams, then migrated to {to}");
     }
-    // Each node's agent, and at the two nodes of the family a warden with calls and one with pages.
+    // Each node has the agent's UDP port. The family's two nodes also have the warden's: one for calls and one for
+    // pages.
     assert!(udp_ports(lab.node(1)).len() >= 3 && udp_ports(lab.node(2)).len() >= 3);
     lab.wait_for_members().unwrap();
-    println!("{} lines are those of the native run", worker.finish());
+    println!("{} output lines match the native run", worker.finish());
 }
 
-/// Noise of all lengths, and what begins like a QUIC handshake, like a packet of a connection and like another version.
+/// Sends random datagrams of many lengths and returns their number. Some start like a QUIC handshake, a QUIC data
+/// packet or an unknown QUIC version.
 fn pelt(socket: &UdpSocket, node: &LabNode, port: u16) -> usize {
     let mut noise: u32 = u32::from(port);
     let mut sent = 0;
@@ -50,7 +52,7 @@ fn pelt(socket: &UdpSocket, node: &LabNode, port: u16) -> usize {
     sent
 }
 
-/// The UDP ports at which somebody listens at a node.
+/// Returns the UDP ports that are bound at a node.
 fn udp_ports(node: &LabNode) -> BTreeSet<u16> {
     let table = fs::read_to_string(format!("/proc/{}/net/udp", node.init_pid())).unwrap();
     let local = table.lines().skip(1).filter_map(|line| line.split_whitespace().nth(1)?.rsplit_once(':'));

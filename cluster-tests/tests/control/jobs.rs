@@ -1,4 +1,4 @@
-//! Job control: keys, signals and ends, as the person at the terminal and the parent see them.
+//! Job control: keys, signals and exits, as seen by the user at the terminal and by the parent process.
 
 use std::time::Instant;
 
@@ -7,16 +7,17 @@ use cluster_tests::support::{PATIENCE, is_full, wait_for};
 
 use crate::session::Session;
 
-/// Computes and makes no call.
+/// A command that computes and makes no system calls.
 const SPIN: &str = "perl -e '1 while 1'";
 
-/// Is in one call all the time.
+/// A command that blocks in a single system call.
 const SLEEP: &str = "sleep 1000";
 
-/// Is in one call nearly all the time; in front, it tells when it was stopped.
+/// A command that is almost always blocked in a system call, and prints a line when it is continued in the foreground.
 const WAIT: &str = r#"perl -MPOSIX -e '$SIG{CONT} = sub { print "goes on\n" if tcgetpgrp(0) == getpgrp }; $| = 1; print "up\n"; sleep 1 while 1'"#;
 
-/// Has a handler that changes the mask and puts it back, as those of curses do: to the one under which it runs itself.
+/// A command whose signal handler changes the signal mask and then restores the handler's own mask, as curses handlers
+/// do.
 const MASKS: &str = r#"perl -MPOSIX -e 'sub main::got { my $old = POSIX::SigSet->new; sigprocmask(SIG_BLOCK, POSIX::SigSet->new(SIGALRM), $old); print "got it\n"; sigprocmask(SIG_SETMASK, $old) } sigaction(SIGUSR1, POSIX::SigAction->new("main::got")); $| = 1; print "up\n"; sleep 1 while 1'"#;
 
 pub(crate) fn keys_and_signals_end_a_job(session: &mut Session<'_>) {
@@ -38,18 +39,18 @@ pub(crate) fn keys_and_signals_end_a_job(session: &mut Session<'_>) {
     let leave = r#"perl -e '$SIG{USR1} = sub { exit 3 }; $| = 1; print "up\n"; 1 while 1'"#;
     let job = session.start(leave, "perl", "up\n", Work::Computes);
     session.signal(job, "USR1");
-    session.press_and_wait("an exit in a handler", "");
+    session.press_and_wait("exit in a signal handler", "");
     session.run("echo $?");
 }
 
 pub(crate) fn a_job_stops_and_goes_on(session: &mut Session<'_>) {
     for (line, first, work) in [(SPIN, "", Work::Computes), (WAIT, "up\n", Work::Waits)] {
-        let name = if work == Work::Computes { "one that computes" } else { "one that waits" };
+        let name = if work == Work::Computes { "a computing job" } else { "a blocked job" };
         let job = session.start(line, "perl", first, work);
         session.press_and_wait(&format!("Ctrl-Z to {name}"), "\x1a");
         session.run("echo $?; jobs");
         if work == Work::Computes {
-            session.wait_until_it("stands still", job, false);
+            session.wait_until_it("the job to stop", job, false);
         }
         session.in_front_again(job, work);
         session.press_and_wait(&format!("Ctrl-Z again to {name}"), "\x1a");
@@ -60,7 +61,7 @@ pub(crate) fn a_job_stops_and_goes_on(session: &mut Session<'_>) {
     }
 }
 
-/// The kernel puts the mask back when a handler returns, and home is to know.
+/// The kernel restores the signal mask when a handler returns, and home must learn of that.
 pub(crate) fn signals_come_again_after_a_handler(session: &mut Session<'_>) {
     let job = session.start(MASKS, "perl", "up\n", Work::Waits);
     for _ in 0..3 {
@@ -70,7 +71,7 @@ pub(crate) fn signals_come_again_after_a_handler(session: &mut Session<'_>) {
     session.press_and_wait("Ctrl-C", "\x03");
 }
 
-/// A stopped job may be moved, and stays stopped; or it is refused, and stays where it is.
+/// A stopped job either migrates and stays stopped, or is refused and stays where it is.
 pub(crate) fn a_stopped_job_stays_stopped(session: &mut Session<'_>) {
     for (line, first, work) in [(SPIN, "", Work::Computes), (WAIT, "up\n", Work::Waits)] {
         let job = session.start(line, "perl", first, work);
@@ -78,7 +79,7 @@ pub(crate) fn a_stopped_job_stays_stopped(session: &mut Session<'_>) {
             session.press_and_wait("Ctrl-Z", "\x1a");
             session.try_move(job, to);
             session.run("jobs");
-            session.wait_until_it("stands still", job, false);
+            session.wait_until_it("the job to stop", job, false);
             session.in_front_again(job, work);
         }
         session.press_and_wait("Ctrl-C", "\x03");
@@ -86,7 +87,7 @@ pub(crate) fn a_stopped_job_stays_stopped(session: &mut Session<'_>) {
     }
 }
 
-/// The parent is at home, whether its child is or not.
+/// A parent at home sees its child stop, continue and exit, wherever the child runs.
 pub(crate) fn a_parent_sees_its_child(session: &mut Session<'_>) {
     session.lab.node(1).write_file("/tmp/parent", PARENT.as_bytes()).unwrap();
     for last in
@@ -110,7 +111,7 @@ pub(crate) fn a_parent_sees_its_child(session: &mut Session<'_>) {
             session.wait_text(word);
             session.note_time(&format!("SIGCHLD after {signal}"), started);
         }
-        session.press_and_wait("end of the parent", "");
+        session.press_and_wait("exit of the parent", "");
     }
 }
 
@@ -122,7 +123,7 @@ pub(crate) fn timeout_ends_it(session: &mut Session<'_>) {
         session.terminal.begin(&format!("timeout 3 {} run -- {line}", homing.display()));
         let job = session.job("timeout").child(program, PATIENCE).unwrap();
         session.send_away(job, work);
-        session.press_and_wait("the end", "");
+        session.press_and_wait("expiry of the timeout", "");
         session.note_time(&format!("timeout 3 homing run, {program}"), started);
         let elapsed_s = started.elapsed().as_secs_f32();
         assert!((3.0..6.0).contains(&elapsed_s), "{elapsed_s} s");
@@ -151,14 +152,14 @@ pub(crate) fn the_terminal_is_its_own(session: &mut Session<'_>) {
     session.press_and_wait("Ctrl-D", "\x04");
     session.run("echo $?");
 
-    // Who reads from behind is stopped, and gets its line once it is in front.
+    // A background job that reads the terminal is stopped, and gets its input once it is in the foreground.
     session.start_behind("{ sleep 1; exec head -n 1; }", "bash", Work::Waits);
     session.run("until jobs -s | grep -q .; do :; done; jobs");
     session.terminal.begin("fg");
     session.wait_text("head -n 1; }\n");
     session.terminal.begin("a line");
     session.wait_text("a line\n");
-    session.press_and_wait("the line", "");
+    session.press_and_wait("output of head", "");
     session.run("echo $?");
 }
 
@@ -171,14 +172,14 @@ pub(crate) fn a_hangup_ends_it(session: &mut Session<'_>) {
     let started = Instant::now();
     session.hang_up();
     for job in jobs {
-        wait_for("the end of the job", || job.has_ended());
+        wait_for("the job to exit", || job.has_ended());
     }
     session.note_time("SIGHUP", started);
     let note = home.read_file("/tmp/note").unwrap();
-    session.see("the note", &String::from_utf8_lossy(&note));
+    session.see("file written by the SIGHUP handler", &String::from_utf8_lossy(&note));
 }
 
-/// Tells of every change of its child, which computes and makes no call.
+/// A script that reports every state change of its child, which computes and makes no system calls.
 const PARENT: &str = r#"
 import os, signal, time
 ended = False
@@ -206,7 +207,7 @@ while not ended:
     time.sleep(0.02)
 "#;
 
-/// Says its terminal's size whenever that changes; 0x5413 is TIOCGWINSZ.
+/// A script that prints its terminal's size whenever it changes; 0x5413 is TIOCGWINSZ.
 const WATCH: &str = r#"
 $SIG{WINCH} = sub {
     my $size = "\0" x 8;

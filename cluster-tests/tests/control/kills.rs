@@ -1,4 +1,4 @@
-//! Something is killed at any instant of a move before home's record makes it final: nothing has happened.
+//! Killing an agent or warden at any point of a migration before home commits it does not affect the program.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -8,8 +8,8 @@ use cluster_tests::support::{Chance, PATIENCE, cluster, migrate, nobody_is_away,
 
 use crate::work::Worker;
 
-/// A way of moving, and who is killed on it. What keeps the family while it is away is not among them: its death is
-/// the family's.
+/// A migration and the process that is killed during it. The wardens of a family that is already away are never chosen,
+/// because their death kills the family.
 #[derive(Clone, Copy, Debug)]
 struct Attack {
     from: &'static str,
@@ -17,7 +17,7 @@ struct Attack {
     victim: Victim,
 }
 
-/// Of the nodes by their number.
+/// The process to kill; the number identifies its node.
 #[derive(Clone, Copy, Debug)]
 enum Victim {
     Agent(usize),
@@ -42,7 +42,7 @@ pub(crate) fn a_kill_before_commit_harms_nothing() {
     attack(ATTACKS, times(1, 10) * ATTACKS.len());
 }
 
-/// Until the commit a home warden can be spared at any instant: the program heals itself.
+/// A home warden may die at any point before the commit: the program recovers by itself.
 pub(crate) fn a_home_warden_killed_before_commit_harms_nothing() {
     let leave = Attack { from: "home", to: "n2", victim: Victim::HomeWarden };
     attack(&[leave], times(5, 200));
@@ -58,26 +58,28 @@ fn attack(attacks: &[Attack], times: usize) {
             go(&lab, &worker, attack.from);
             strike(&lab, &worker, *attack, lengths.of(*attack).mul_f64(chance.part()))
         });
-        assert!(struck, "{attack:?}: {TRIES_MAX} times it was too late");
+        assert!(struck, "{attack:?}: missed the window before the commit {TRIES_MAX} times");
         worker.wait_for_more();
     }
     go(&lab, &worker, "home");
-    wait_for("the end of what is left at the guests", || nobody_is_away(&lab));
-    println!("{} lines are those of the native run", worker.finish());
+    wait_for("the guests to clean up", || nobody_is_away(&lab));
+    println!("{} output lines match the native run", worker.finish());
 }
 
-/// True if the victim was killed while the move could still be undone.
+/// Starts a migration and kills the victim after a delay. Returns true if the migration could still be rolled back at
+/// that point.
 fn strike(lab: &Lab, worker: &Worker<'_>, attack: Attack, after: Duration) -> bool {
     let home = lab.node(1);
     let epoch = home.epoch(worker.pid());
-    // One that was asked for by an agent that was killed waits for its home for a while.
+    // Ignore existing guest wardens: one requested by an agent that was then killed still waits for its home for a
+    // while.
     let earlier: Vec<u32> = lab.nodes().iter().flat_map(LabNode::guest_wardens).collect();
     let order = Program::new(homing().unwrap())
         .args(&["move", &worker.pid().to_string(), attack.to])
         .user(User::Root);
     let running = home.exec(&order).unwrap();
     thread::sleep(after);
-    // Home's record is the commit: it cannot be made while its writer stands still.
+    // The home warden commits by writing its record, so no commit can happen while it is stopped.
     let writers = home.home_wardens();
     writers.iter().copied().for_each(suspend);
     let is_before_commit = home.epoch(worker.pid()) == epoch;
@@ -92,29 +94,30 @@ fn strike(lab: &Lab, worker: &Worker<'_>, attack: Attack, after: Duration) -> bo
     let started = Instant::now();
     let finished = running.finish(PATIENCE).unwrap();
     if struck.is_none() {
-        // It was not there yet, or the move was done.
+        // The victim did not exist yet, or the migration had already finished.
         assert_eq!(finished.code, 0, "{}", said(&finished));
         return false;
     }
     let took = started.elapsed();
-    println!("{attack:?} after {after:.1?}: code {} after {took:.1?}: {}", finished.code, said(&finished));
+    println!("{attack:?} after {after:.1?}: exit code {} after {took:.1?}: {}", finished.code, said(&finished));
     if let Victim::Agent(number) = attack.victim {
-        wait_for("the end of the agent", || lab.node(number).agent_pid().is_none());
+        wait_for("the agent to exit", || lab.node(number).agent_pid().is_none());
         lab.node(number).start_agent().unwrap();
         lab.wait_for_members().unwrap();
     }
     let places = [attack.from, attack.to].map(|name| if name == "home" { "n1" } else { name });
     let mut at = None;
-    // Only what is away has a warden at home once no move is under way.
-    wait_for("a family that stays somewhere", || {
+    // Once no migration is in progress, a home warden exists only if the family is away.
+    wait_for("the family to settle at one node", || {
         let expected = if home.home_wardens().is_empty() { "home" } else { "away" };
         at = place(lab, worker.pid()).filter(|(_, state)| state == expected);
         at.is_some()
     });
     let (at, _) = at.unwrap();
-    assert!(places.contains(&at.as_str()), "it is at {at}");
+    assert!(places.contains(&at.as_str()), "the family is at unexpected node {at}");
     if matches!(attack.victim, Victim::HomeWarden) && finished.code == 0 {
-        // Whoever only asks may find the new warden first, which then leaves for the next one: that was met.
+        // A mere query may reach the new warden first, which then exits and is replaced. The kill hit that first
+        // warden, so it does not count.
         assert_eq!(at, places[1]);
         assert!(home.home_wardens().iter().all(|warden| Some(*warden) != struck));
         return false;
@@ -125,25 +128,25 @@ fn strike(lab: &Lab, worker: &Worker<'_>, attack: Attack, after: Duration) -> bo
     true
 }
 
-/// Home, or from home to another node; the next move after an attack is the first one here.
+/// Moves the worker to `to` unless it is already there. This is also the first migration after each kill.
 pub(crate) fn go(lab: &Lab, worker: &Worker<'_>, to: &str) {
     let name = if to == "home" { "n1" } else { to };
     if place(lab, worker.pid()).is_none_or(|(at, _)| at != name) {
         migrate(lab, worker.pid(), to);
     }
     if to == "home" {
-        // Else an attack on the next move might strike the warden of this one, which has nothing left to lose.
-        wait_for("the end of the home warden", || lab.node(1).home_wardens().is_empty());
+        // Otherwise the next kill might hit the warden of this finished migration, which would test nothing.
+        wait_for("the home warden to exit", || lab.node(1).home_wardens().is_empty());
     }
     worker.wait_for_more();
 }
 
-/// The guest warden that was started last.
+/// Returns the most recently started guest warden.
 fn newest(node: &LabNode) -> Option<u32> {
     node.guest_wardens().into_iter().max()
 }
 
-/// How long each kind of move takes here, from the command's start to its end.
+/// Measured duration of each kind of migration, from the start of the command to its exit.
 struct Lengths {
     out: Duration,
     hop: Duration,
@@ -158,7 +161,7 @@ impl Lengths {
             started.elapsed()
         };
         let lengths = Lengths { out: timed("n2"), hop: timed("n3"), back: timed("home") };
-        println!("moves take {:.1?}, {:.1?} and {:.1?}", lengths.out, lengths.hop, lengths.back);
+        println!("migrations take {:.1?} from home, {:.1?} between guests and {:.1?} to home", lengths.out, lengths.hop, lengths.back);
         lengths
     }
 
@@ -175,5 +178,5 @@ fn said(finished: &Finished) -> String {
     String::from_utf8_lossy(&finished.errors).trim().to_owned()
 }
 
-/// How often an instant may be one at which the victim is not there yet, or the move is done.
+/// Maximum attempts per case; an attempt misses if the victim does not exist yet or the migration has finished.
 const TRIES_MAX: usize = 20;

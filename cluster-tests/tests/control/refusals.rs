@@ -1,11 +1,11 @@
-//! A node that does not take a program says why, and the program goes on where it is.
+//! A node that refuses a program reports the reason, and the program continues where it is.
 
 use cluster_tests::lab::{Ground, Lab, User, kill};
 use cluster_tests::support::{cluster, is_full, migrate, place, wait_for};
 
 use crate::work::Worker;
 
-/// How a target is made to refuse, and what is said of it.
+/// Agent flags that make a target refuse, with the expected exit code and message fragments.
 struct Refusal<'a> {
     flags: &'a [&'a str],
     code: i32,
@@ -19,16 +19,16 @@ pub(crate) fn a_target_that_refuses_says_why(ground: Ground) {
         Refusal {
             flags: &["--without-cpu", "sse4_2,sse2"],
             code: 6,
-            words: &["its processor lacks sse2, sse4_2"],
+            words: &["the node's CPU lacks sse2, sse4_2"],
         },
         Refusal {
             flags: &["--guest-memory", "1M"],
             code: 6,
-            words: &["it has 65 MiB free", "the program needs"],
+            words: &["the node has 65 MiB free", "the program needs"],
         },
         Refusal { flags: &["--speak-version", "9"], code: 8, words: &["version", "9, 8"] },
     ];
-    // Its home is left for one of the others first, then the other way round.
+    // Test the refusals first with the program at home, then with it at a guest.
     for from in ["n1", "n3"] {
         if from != "n1" {
             migrate(&lab, worker.pid(), from);
@@ -38,13 +38,13 @@ pub(crate) fn a_target_that_refuses_says_why(ground: Ground) {
             refused(&lab, &worker, from, "n2", 6, &["n2", "answer"]);
         }
         refused(&lab, &worker, from, "n4", 3, &["no node is named n4: the nodes are n1, n2, n3"]);
-        // What a program needs is known in another way when it is away: by its memory at the guest.
+        // A program that is away has its memory requirement measured differently: at the guest.
         let is_wanted =
             |refusal: &&Refusal<'_>| from == "n1" || is_full() || refusal.flags.contains(&"--guest-memory");
         for Refusal { flags, code, words } in refusals.iter().filter(is_wanted) {
             restart(&lab, flags);
-            // The other agents learn that their old connection is dead when it gives no answer.
-            wait_for("word of the new agent", || {
+            // The other agents only detect that their old connection is dead when a request gets no reply.
+            wait_for("n1 to reach the restarted agent", || {
                 let told = lab.node(1).homing(&["why", &worker.pid().to_string(), "n2"]).unwrap().text();
                 words.iter().all(|words| told.contains(words))
             });
@@ -55,17 +55,17 @@ pub(crate) fn a_target_that_refuses_says_why(ground: Ground) {
     lab.wait_for_members().unwrap();
     migrate(&lab, worker.pid(), "n2");
     worker.wait_for_more();
-    println!("{} lines are those of the native run", worker.finish());
+    println!("{} output lines match the native run", worker.finish());
 }
 
-/// Nothing but the refusal has happened.
+/// Asserts that the migration is refused with the given code and message, and that the program is unaffected.
 fn refused(lab: &Lab, worker: &Worker<'_>, from: &str, to: &str, code: i32, words: &[&str]) {
     for more in [&[][..], &["--dry-run"]] {
         let moved = lab.node(1).homing(&[&["move", &worker.pid().to_string(), to], more].concat()).unwrap();
         let said = String::from_utf8_lossy(&moved.errors);
         assert_eq!(moved.code, code, "{said}");
-        assert!(words.iter().all(|words| said.contains(words)), "{words:?} are not in: {said}");
-        println!("code {code}: {}", said.trim());
+        assert!(words.iter().all(|words| said.contains(words)), "expected {words:?} in: {said}");
+        println!("exit code {code}: {}", said.trim());
     }
     assert_eq!(place(lab, worker.pid()).map(|(at, _)| at).as_deref(), Some(from));
     worker.wait_for_more();
@@ -83,6 +83,6 @@ fn restart(lab: &Lab, flags: &[&str]) {
 fn end_agent(lab: &Lab) {
     if let Some(agent) = lab.node(2).agent_pid() {
         kill(agent);
-        wait_for("the end of the agent", || lab.node(2).agent_pid().is_none());
+        wait_for("the agent to exit", || lab.node(2).agent_pid().is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! One person at one terminal, whose jobs either stay at home or are moved away as soon as they run.
+//! An interactive shell session whose jobs either stay at home or are migrated as soon as they start.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use cluster_tests::lab::{Ground, Lab, Part, Program, Stay, Terminal, User, Work};
 use cluster_tests::support::{PATIENCE, cluster, migrate, wait_for};
 
-/// Plays `scenario` once with all jobs at home and once with all of them away: what is seen must be the same.
+/// Runs `scenario` once with all jobs at home and once with all jobs away, and asserts that the terminal output is the
+/// same.
 pub(crate) fn same_as_native(scenario: fn(&mut Session<'_>)) {
     let lab = cluster(Ground::Namespaces, 2);
     let [native, away] = [false, true].map(|is_away| {
@@ -20,7 +21,7 @@ pub(crate) fn same_as_native(scenario: fn(&mut Session<'_>)) {
     if native.seen != away.seen {
         lab.nodes().iter().for_each(|node| println!("{}", node.logs()));
     }
-    assert_eq!(away.seen, native.seen, "away (left) it is not as it is natively (right)");
+    assert_eq!(away.seen, native.seen, "terminal output with jobs away (left) differs from the native run (right)");
 }
 
 pub(crate) struct Session<'a> {
@@ -38,16 +39,16 @@ impl Session<'_> {
         Session { lab, terminal, is_away, stay: None, seen: Vec::new(), took: Vec::new() }
     }
 
-    /// Types a line and notes what it prints.
+    /// Types a command line and records its output.
     pub(crate) fn run(&mut self, line: &str) {
         let shown = self.terminal.run(line).unwrap_or_else(|error| self.give_up(&error));
         self.see(line, &shown);
     }
 
-    /// Starts a job in the foreground, waits until it runs and has said `first`, and moves it.
+    /// Starts a foreground job, waits until it runs and has printed `first_output`, and migrates it.
     pub(crate) fn start(&mut self, line: &str, program: &str, first: &str, work: Work) -> Part {
         self.terminal.begin(line);
-        // A key that sends a signal throws away what has not been shown yet.
+        // Wait for the echo, because a key that sends a signal flushes pending terminal output.
         self.wait_text(&format!("{line}\n"));
         let job = self.job(program);
         if !first.is_empty() {
@@ -59,14 +60,14 @@ impl Session<'_> {
 
     /// Starts a job in the background.
     pub(crate) fn start_behind(&mut self, line: &str, program: &str, work: Work) -> Part {
-        // What the shell says of the pid differs each time.
+        // Do not record the output: it contains the PID, which differs between runs.
         self.terminal.run(&format!("{line} &")).unwrap_or_else(|error| self.give_up(&error));
         let job = self.job(program);
         self.send_away(job, work);
         job
     }
 
-    /// The shell's job that runs this program.
+    /// Returns the shell's child that runs `program`.
     pub(crate) fn job(&self, program: &str) -> Part {
         self.terminal
             .shell()
@@ -74,7 +75,7 @@ impl Session<'_> {
             .unwrap_or_else(|| panic!("the shell has not started {program}"))
     }
 
-    /// Moves a job if jobs are to be away in this session.
+    /// Migrates a job if this session runs its jobs away.
     pub(crate) fn send_away(&mut self, job: Part, work: Work) {
         self.stay = None;
         if self.is_away {
@@ -83,7 +84,7 @@ impl Session<'_> {
         }
     }
 
-    /// Moves a job that may be refused now; then nothing has changed.
+    /// Tries to migrate a job. A refusal is accepted and leaves the job where it is.
     pub(crate) fn try_move(&mut self, job: Part, to: &str) {
         if self.is_away {
             let moved = self.lab.node(1).homing(&["move", &job.pid.to_string(), to]).unwrap();
@@ -96,12 +97,12 @@ impl Session<'_> {
                         Some(Stay::prove(job.outer_pid, self.lab.node(2), Work::Waits, PATIENCE).unwrap())
                 }
                 REFUSED => {}
-                code => self.give_up(&format!("code {code}: {said}")),
+                code => self.give_up(&format!("`homing move` exited with {code}: {said}")),
             }
         }
     }
 
-    /// Presses keys, waits for the prompt and notes how long that took and what was shown.
+    /// Presses keys, waits for the prompt, and records the elapsed time and the output.
     pub(crate) fn press_and_wait(&mut self, name: &str, keys: &str) {
         let started = Instant::now();
         self.terminal.press(keys);
@@ -110,23 +111,23 @@ impl Session<'_> {
         self.see(name, &shown);
     }
 
-    /// Waits for these words. What came before them may be in any order and is not noted.
+    /// Waits for `text` on the terminal. Earlier output may come in any order and is not recorded.
     pub(crate) fn wait_text(&mut self, words: &str) {
         self.terminal.wait_text(words).unwrap_or_else(|error| self.give_up(&error));
-        self.see("words", words);
+        self.see("text", words);
     }
 
-    /// Brings a stopped job to the front, and waits until it goes on there: a key that comes before the shell has
-    /// handed over the terminal is the shell's.
+    /// Brings a stopped job to the foreground and waits until it continues. A key pressed before the shell has handed
+    /// over the terminal would go to the shell.
     pub(crate) fn in_front_again(&mut self, job: Part, work: Work) {
         self.terminal.begin("fg");
         match work {
-            Work::Computes => self.wait_until_it("works again", job, true),
+            Work::Computes => self.wait_until_it("the job to resume computing", job, true),
             Work::Waits => self.wait_text("goes on\n"),
         }
     }
 
-    /// Waits until the job computes no more, or does again.
+    /// Waits until the job is using CPU time (`computing`) or has stopped using it.
     pub(crate) fn wait_until_it(&mut self, name: &str, job: Part, works: bool) {
         let started = Instant::now();
         wait_for(name, || {
@@ -137,7 +138,7 @@ impl Session<'_> {
         self.note_time(name, started);
     }
 
-    /// Sends a signal from elsewhere, as its owner may.
+    /// Sends a signal as the job's owner, from outside the terminal.
     pub(crate) fn signal(&self, job: Part, signal: &str) {
         let kill = Program::new("kill").args(&[&format!("-{signal}"), &job.pid.to_string()]);
         let finished = self.lab.node(1).exec(&kill).unwrap().finish(PATIENCE).unwrap();
@@ -152,12 +153,12 @@ impl Session<'_> {
         self.seen.push(format!("{what}: {}", shown.trim()));
     }
 
-    /// User time wherever it is spent, in clock ticks.
+    /// Returns the job's user CPU time in clock ticks, at home or at the guest.
     fn ticks(&self, job: Part) -> u64 {
         self.stay.map_or_else(|| job.ticks().user, |stay| stay.away_ticks().user)
     }
 
-    /// Closes the terminal, as one does with its window.
+    /// Hangs up the terminal, as closing its window would.
     pub(crate) fn hang_up(&mut self) {
         let next = self.lab.node(1).terminal(User::Worker).unwrap();
         std::mem::replace(&mut self.terminal, next).hang_up().unwrap();
@@ -170,11 +171,11 @@ impl Session<'_> {
     }
 }
 
-/// For a look whether somebody computes.
+/// Sampling interval for deciding whether a job is computing.
 const TICKS_WINDOW: Duration = Duration::from_millis(150);
 
-/// Time is counted by sampling: whoever computes all the time gets fifteen ticks in that window on a free core.
+/// Minimum ticks per interval for a computing job. CPU time is sampled; a busy process on a free core gets 15.
 const WORKS_TICKS_MIN: u64 = 3;
 
-/// The exit code of a move that cannot be now.
+/// Exit code of `homing move` when the migration is refused.
 const REFUSED: i32 = 6;

@@ -1,4 +1,4 @@
-//! Bytes between a moved program and the world, and between the nodes on its way.
+//! Network traffic between a migrated program and outside clients, and between nodes during a migration.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -13,7 +13,7 @@ use cluster_tests::support::{PATIENCE, cluster, is_full, migrate, wait_for};
 use ring::digest::{Context, SHA256};
 use tempfile::TempDir;
 
-/// Sends everything back, and says in the end how much came and what its checksum was.
+/// An echo server that finally prints the number of bytes received and their checksum.
 const SERVER: &str = r#"
 use IO::Socket::INET; use Digest::SHA;
 my $listener = IO::Socket::INET->new(LocalPort => $ARGV[0], Listen => 1, ReuseAddr => 1) or die "listen: $!";
@@ -27,7 +27,7 @@ while (my $got = sysread $client, my $data, 65536) {
 print "$count ", $sum->hexdigest, "\n";
 "#;
 
-/// The client is this very machine, which is in no cluster; it connects before the first move and never again.
+/// The client runs on the test machine, outside the cluster. It connects once, before the first migration.
 pub(crate) fn a_connection_from_outside_outlives_ten_moves(ground: Ground) {
     let lab = cluster(ground, 3);
     let server = Program::new("perl").args(&["-e", SERVER, PORT]);
@@ -42,22 +42,22 @@ pub(crate) fn a_connection_from_outside_outlives_ten_moves(ground: Ground) {
             let guest = lab.nodes().iter().find(|node| node.name() == to).unwrap();
             Stay::prove(server.outer_pid(), guest, Work::Waits, PATIENCE).unwrap();
         }
-        wait_for(&format!("more of the answer after move {}", number + 1), || client.received() > before);
+        wait_for(&format!("more echoed data after migration {}", number + 1), || client.received() > before);
     }
     let (sent, sums) = client.end(if is_full() { 100 << 20 } else { 16 << 20 });
     let [sent_sum, received_sum] = sums;
-    assert_eq!(received_sum, sent_sum, "what came back is something else");
+    assert_eq!(received_sum, sent_sum, "the echoed data differs from the data sent");
     let finished = server.finish(PATIENCE).unwrap();
     assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.errors));
     assert_eq!(
         finished.text(),
         format!("listens\n{sent} {sent_sum}"),
-        "what the server got is something else"
+        "the server received different data than was sent"
     );
-    println!("{MOVES} moves, {sent} bytes each way on one connection");
+    println!("{MOVES} migrations, {sent} bytes in each direction on one connection");
 }
 
-/// A client that sends all the time, checks what comes back, and shares how far it is.
+/// A client that sends continuously, checksums the echoed data and exposes its progress.
 struct Talk {
     stream: TcpStream,
     enough: Arc<AtomicU64>,
@@ -81,12 +81,12 @@ impl Talk {
                 while sent < enough.load(Ordering::Relaxed) {
                     let piece: Vec<u8> =
                         std::iter::repeat_with(|| next(&mut noise)).take(PIECE_WORDS).flatten().collect();
-                    stream.write_all(&piece).expect("the connection takes what is sent");
+                    stream.write_all(&piece).expect("cannot write to the connection");
                     sum.update(&piece);
                     sent += piece.len() as u64;
                     thread::sleep(PIECE_INTERVAL);
                 }
-                stream.shutdown(Shutdown::Write).expect("the connection is still there");
+                stream.shutdown(Shutdown::Write).expect("cannot shut down the connection");
                 (sent, hex(sum))
             })
         };
@@ -116,25 +116,25 @@ impl Talk {
         self.received.load(Ordering::Relaxed)
     }
 
-    /// Goes on until so many bytes were sent at least; how many it were, and the checksums of both directions.
+    /// Waits until at least `bytes_min` bytes were sent. Returns the byte count and the checksums of both directions.
     fn end(self, bytes_min: u64) -> (u64, [String; 2]) {
         self.enough.store(bytes_min, Ordering::Relaxed);
         let (sent, sent_sum) = self.writer.join().unwrap();
         let (received, received_sum) = self.reader.join().unwrap();
         drop(self.stream);
-        assert_eq!(received, sent, "bytes were lost or came twice");
+        assert_eq!(received, sent, "bytes were lost or duplicated");
         (sent, [sent_sum, received_sum])
     }
 }
 
-/// The pages go from guest to guest; home only tells them to.
+/// Pages go directly from guest to guest; home only coordinates the migration.
 pub(crate) fn home_is_not_in_the_path_of_a_hop() {
     let (lab, directory) = (cluster(Ground::Namespaces, 3), TempDir::new().unwrap());
     let program = GuestProgram::Memhash.build(directory.path()).unwrap();
     lab.node(1).install(&program, "/tmp/memhash").unwrap();
     let program = Program::new("/tmp/memhash").args(&[&HEAP_MIB.to_string(), "100000"]);
     let running = lab.node(1).exec(&program).unwrap();
-    // Every page is filled once the first pass is told.
+    // Once the program has reported its first pass, every page is filled.
     running
         .wait_for_output(PATIENCE, |output| output.iter().filter(|&&byte| byte == b'\n').count() > 1)
         .unwrap();
@@ -144,15 +144,15 @@ pub(crate) fn home_is_not_in_the_path_of_a_hop() {
         migrate(&lab, running.pid(), to);
         let [home, guest] = [traffic(lab.node(1)) - before[0], traffic(lab.node(2)) - before[1]];
         let image = HEAP_MIB << 20;
-        println!("hop to {to}: {home} bytes at home, {guest} at n2, {image} in the heap");
-        assert!(guest > image, "the pages were not counted: {guest} bytes at n2");
-        assert!(home * 20 < image, "{home} bytes at home for a heap of {image}");
+        println!("migration to {to}: {home} bytes of traffic at home, {guest} at n2, heap of {image} bytes");
+        assert!(guest > image, "traffic at n2 is less than the heap size: {guest} bytes");
+        assert!(home * 20 < image, "too much traffic at home: {home} bytes for a heap of {image}");
     }
     let guest = lab.node(3);
     Stay::prove(running.outer_pid(), guest, Work::Computes, PATIENCE).unwrap();
 }
 
-/// Bytes that a node has sent and received so far, as its kernel counts them.
+/// Returns the bytes that a node has sent and received so far, according to its kernel.
 fn traffic(node: &LabNode) -> u64 {
     let table = std::fs::read_to_string(format!("/proc/{}/net/dev", node.init_pid())).unwrap();
     let interfaces = table.lines().filter_map(|line| line.split_once(':'));
@@ -176,10 +176,10 @@ fn hex(sum: Context) -> String {
 const PORT: &str = "9000";
 const MOVES: usize = 10;
 
-/// Eight bytes each.
+/// Number of eight-byte words per write.
 const PIECE_WORDS: usize = 4096;
 
-/// So that the machine has time for the moves too: at most 16 MiB/s.
+/// Pause between writes. It caps the rate at 16 MiB/s, which leaves CPU time for the migrations.
 const PIECE_INTERVAL: Duration = Duration::from_millis(2);
 
 const HEAP_MIB: u64 = 64;

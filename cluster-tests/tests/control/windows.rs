@@ -1,4 +1,4 @@
-//! A warden dies at each named instant of a move at which the program can still go on where it was.
+//! Kills a warden at each failpoint of a migration at which the program can still continue where it was.
 
 use std::time::Instant;
 
@@ -8,7 +8,7 @@ use cluster_tests::support::{cluster, is_full, nobody_is_away, place, restart, w
 use crate::kills::go;
 use crate::work::Worker;
 
-/// A way of moving, the node of the warden that dies, and when.
+/// A migration, the node whose warden dies, and the failpoint at which it dies.
 struct Window {
     from: &'static str,
     to: &'static str,
@@ -21,14 +21,14 @@ const WINDOWS: &[Window] = &[
     Window { from: "home", to: "n2", node: 1, instant: "home.prepared" },
     Window { from: "home", to: "n2", node: 2, instant: "guest.accept" },
     Window { from: "home", to: "n2", node: 1, instant: "home.accepted" },
-    // The new epoch is on record, but the body has not done anything yet that anybody has seen.
+    // The new epoch is recorded, but the body has had no visible effect yet.
     Window { from: "home", to: "n2", node: 1, instant: "home.committed" },
     Window { from: "home", to: "n2", node: 2, instant: "guest.start" },
     Window { from: "home", to: "n2", node: 1, instant: "home.runs" },
-    // The next guest has nothing yet that would be missed.
+    // The next guest does not hold any essential state yet.
     Window { from: "n3", to: "n2", node: 2, instant: "guest.prepare" },
     Window { from: "n3", to: "n2", node: 2, instant: "guest.accept" },
-    // It counts there already, and is taken back.
+    // The move to the next guest is already committed, and is rolled back.
     Window { from: "n3", to: "n2", node: 2, instant: "guest.start" },
 ];
 
@@ -38,7 +38,7 @@ const SHORT: &[(&str, &str)] =
 pub(crate) fn a_warden_that_dies_in_any_window_harms_nothing() {
     let lab = cluster(Ground::Namespaces, 3);
     let worker = Worker::start(lab.node(1), "windows", User::Worker);
-    // In the short form only where it is closest.
+    // The short run tests only the failpoints closest to the commit.
     let is_wanted = |window: &&Window| is_full() || SHORT.contains(&(window.from, window.instant));
     for Window { from, to, node, instant } in WINDOWS.iter().filter(is_wanted) {
         go(&lab, &worker, from);
@@ -48,7 +48,7 @@ pub(crate) fn a_warden_that_dies_in_any_window_harms_nothing() {
         let moved = lab.node(1).homing(&["move", &worker.pid().to_string(), to]).unwrap();
         let (took, said) = (started.elapsed(), String::from_utf8_lossy(&moved.errors).into_owned());
         println!(
-            "{instant} on the way from {from} to {to}: code {} after {took:.1?}: {}",
+            "{instant} while migrating from {from} to {to}: exit code {} after {took:.1?}: {}",
             moved.code,
             said.trim()
         );
@@ -56,12 +56,12 @@ pub(crate) fn a_warden_that_dies_in_any_window_harms_nothing() {
         worker.wait_for_more();
         restart(&lab, *node..=*node, &[], &[]);
         let name = if *from == "home" { "n1" } else { from };
-        wait_for("where it is", || place(&lab, worker.pid()).is_some_and(|(at, _)| at == name));
-        // The first move after it works, and gets an epoch that nobody else had.
+        wait_for("the program to be listed at its original node", || place(&lab, worker.pid()).is_some_and(|(at, _)| at == name));
+        // The next migration succeeds and gets a new epoch.
         go(&lab, &worker, to);
         assert!(lab.node(1).epoch(worker.pid()) > epoch);
     }
     go(&lab, &worker, "home");
-    wait_for("the end of what is left at the guests", || nobody_is_away(&lab));
-    println!("{} lines are those of the native run", worker.finish());
+    wait_for("the guests to clean up", || nobody_is_away(&lab));
+    println!("{} output lines match the native run", worker.finish());
 }

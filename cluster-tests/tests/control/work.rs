@@ -1,4 +1,4 @@
-//! A program whose every line depends on all that it has done before, and that ends when it is told to.
+//! A test program whose every output line depends on all its earlier work, and that exits when a stop file appears.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use cluster_tests::check::Difference;
 use cluster_tests::lab::{LabNode, Program, Running, User};
 use cluster_tests::support::PATIENCE;
 
-/// Three threads change a heap of 4 MiB in turn and tell what they found there.
+/// A script in which three threads take turns modifying a 4 MiB heap and print hashes of its contents.
 const SCRIPT: &str = r#"
 import hashlib, os, queue, sys, threading, time
 stop, count, pause = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
@@ -49,20 +49,20 @@ impl Worker<'_> {
         self.running.pid()
     }
 
-    /// Waits until it has written a few lines more.
+    /// Waits until the worker has written a few more lines.
     #[track_caller]
     pub(crate) fn wait_for_more(&self) {
         let before = self.lines();
         let goes_on = self.running.wait_for_output(PATIENCE, |output| lines(output) >= before + MORE_LINES);
-        goes_on.unwrap_or_else(|error| panic!("it stands still after {before} lines: {error}"));
+        goes_on.unwrap_or_else(|error| panic!("the worker made no progress after {before} lines: {error}"));
     }
 
-    /// How many lines it has written.
+    /// Returns the number of lines written so far.
     pub(crate) fn lines(&self) -> usize {
         lines(&self.running.output_so_far())
     }
 
-    /// Ends it, and checks that it has done what it does when nobody disturbs it.
+    /// Stops the worker, asserts that its output matches a native run, and returns the number of lines.
     pub(crate) fn finish(self) -> usize {
         self.home.write_file(&self.stop, b"").unwrap();
         let moved = self.running.finish(PATIENCE).unwrap();
@@ -71,7 +71,7 @@ impl Worker<'_> {
         let program = Program::new("python3").args(&["-c", SCRIPT, &self.stop, &count.to_string(), "0"]);
         let native = self.home.exec(&program.user(self.user)).unwrap().finish(NATIVE_PATIENCE).unwrap();
         if let Some(difference) = Difference::between(&native.output, &moved.output) {
-            panic!("it wrote something else than natively: {difference}");
+            panic!("the output differs from the native run: {difference}");
         }
         count
     }
@@ -81,10 +81,10 @@ fn lines(output: &[u8]) -> usize {
     output.iter().filter(|&&byte| byte == b'\n').count()
 }
 
-/// Between two lines, so that the machine has time for something else.
+/// Pause between two lines, in seconds, which leaves CPU time for other work.
 const PAUSE_S: &str = "0.002";
 
-/// Enough to know that every thread goes on.
+/// Enough lines to show that every thread makes progress.
 const MORE_LINES: usize = 12;
 
 const NATIVE_PATIENCE: Duration = Duration::from_secs(300);

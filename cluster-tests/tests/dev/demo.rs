@@ -2,7 +2,8 @@
 
 use crate::support::{Ground, eventually};
 
-/// The workers reach all nodes unasked and go on there, and Ctrl-C ends the demo with their output.
+/// The workers spread to all nodes automatically and make progress there. Ctrl-C ends the demo, which prints their
+/// output.
 pub(crate) fn workers_spread() {
     let ground = Ground::new();
     let mut dev = ground.ready_dev(&["--nodes", "3", "--demo", "--for", "10m"]);
@@ -23,17 +24,18 @@ pub(crate) fn ends_at_its_time_limit() {
     let mut dev = ground.dev(&["--nodes", "2", "--demo", "--for", "1s"]);
     assert_eq!(dev.finish(), 0, "{}", dev.said());
     assert_ends_with_correct_totals(&dev.said());
-    assert!(eventually(|| ground.left().is_empty()), "left: {:#?}", ground.left());
+    assert!(eventually(|| ground.left().is_empty()), "leftovers: {:#?}", ground.left());
 }
 
-/// The number of results in each status line that shows workers at all three nodes.
+/// Returns the result count of each status line that shows workers at all three nodes.
 fn results_on_all_nodes(output: &str) -> Vec<usize> {
     let is_spread = |line: &&str| ["n1", "n2", "n3"].iter().all(|node| line.contains(&format!(" at {node}")));
     let lines = output.lines().filter(|line| line.contains("  workers: ")).filter(is_spread);
     lines.filter_map(|line| number_after(line, "; ")).collect()
 }
 
-/// The totals of all workers precede the last line, and add up to the number of primes below its bound.
+/// Asserts that the workers' totals precede the last line and add up to the number of primes below the bound in that
+/// line.
 fn assert_ends_with_correct_totals(output: &str) {
     let workers = number_after(output, "a shell script starts ").unwrap();
     let mut lines = output.lines().rev();

@@ -1,4 +1,4 @@
-//! `homing dev`: nodes on this machine that come with one command and go without a trace.
+//! Tests of `homing dev`, which starts local nodes with one command and removes them completely on exit.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 use std::process::{Command, ExitCode};
@@ -17,14 +17,14 @@ mod top;
 fn main() -> ExitCode {
     Tests::new()
         .on_namespaces("ctrl_c_brings_processes_home_and_leaves_nothing", interrupted)
-        .on_namespaces("a_second_one_is_refused", a_second_one_is_refused)
-        .on_namespaces("after_a_kill_the_next_one_cleans_up", killed)
-        .on_namespaces("a_killed_keeper_is_noticed_and_cleaned_up_after", keeper_killed)
-        .on_namespaces("agents_may_die", agents_may_die)
-        .on_namespaces("an_agent_that_serves_already_is_left_alone", serving_agent_is_left_alone)
+        .on_namespaces("a_second_instance_is_refused", a_second_one_is_refused)
+        .on_namespaces("the_next_instance_cleans_up_after_a_killed_one", killed)
+        .on_namespaces("a_killed_keeper_process_is_detected_and_cleaned_up", keeper_killed)
+        .on_namespaces("processes_come_home_after_agents_are_killed", agents_may_die)
+        .on_namespaces("an_agent_that_is_already_running_is_left_alone", serving_agent_is_left_alone)
         .on_namespaces("ordinary_users_have_ports", ports::for_every_user)
         .on_namespaces("a_job_at_another_node_has_ports", job_ports::at_the_usual_path)
-        .on_namespaces("without_root_it_says_so", without_root)
+        .on_namespaces("fails_with_a_hint_without_root", without_root)
         .on_namespaces("the_demo_ends_at_its_time_limit", demo::ends_at_its_time_limit)
         .on_namespaces("q_ends_the_demo_with_its_output", top::q_ends_the_demo_with_its_output)
         .on_namespaces("by_load::the_workers_of_the_demo_spread", demo::workers_spread)
@@ -57,9 +57,9 @@ fn a_second_one_is_refused() {
     let mut first = ground.ready_dev(&["--nodes", "1"]);
     let mut second = ground.dev(&[]);
     assert_eq!(second.finish(), 1);
-    let expected = format!("`homing dev` runs already, as process {}", first.pid());
+    let expected = format!("`homing dev` is already running, as process {}", first.pid());
     assert!(second.said().contains(&expected), "{}", second.said());
-    assert_eq!(ground.nodes().len(), 1, "the first one is undisturbed");
+    assert_eq!(ground.nodes().len(), 1, "the first instance should be unaffected");
     let interface = ground.interface();
     first.interrupt();
     assert_eq!(first.finish(), 0);
@@ -93,8 +93,8 @@ fn keeper_killed() {
     let _counters = ground.counters_at("n2");
     lab::kill(ground.pid_of("dev-keeper").unwrap());
     assert_eq!(first.finish(), 1);
-    assert!(first.said().contains("the process that keeps the nodes has ended"), "{}", first.said());
-    // The node has gone, and the body with it; this machine's own agent and warden have not.
+    assert!(first.said().contains("the process that keeps the nodes has exited"), "{}", first.said());
+    // The guest node and the body are gone, but this machine's own agent and warden are still running.
     assert!(ground.pid_of("agent").is_some());
 
     let mut next = ground.ready_dev(&["--nodes", "2"]);
@@ -111,7 +111,7 @@ fn agents_may_die() {
     let agents = || ground.pid_of("agent");
     while let Some(agent) = agents() {
         lab::kill(agent);
-        assert!(eventually(|| agents() != Some(agent)), "agent {agent} is there for ever");
+        assert!(eventually(|| agents() != Some(agent)), "agent {agent} did not exit");
     }
     dev.wait_for("the agent of n1 has ended");
     dev.wait_for("the agent of n2 has ended");
@@ -141,11 +141,11 @@ fn serving_agent_is_left_alone() {
     let listed = ground.nodes();
     agent.kill().unwrap();
     agent.wait().unwrap();
-    // It is not mounted if the test runs in a mount namespace of its own.
+    // Ignore errors: the directory is not mounted if the test runs in its own mount namespace.
     let _ = migration::sys::namespaces::umount(&ground.run_dir().join("port/alone"));
     assert!(serves);
     assert_eq!(code, 1);
-    assert!(dev.said().contains("an agent serves it already"), "{}", dev.said());
+    assert!(dev.said().contains("an agent is already running"), "{}", dev.said());
     assert_eq!(listed, [("alone".to_owned(), "ok".to_owned())]);
 }
 
@@ -154,10 +154,10 @@ fn without_root() {
     let output = ground.command_of(NOBODY, &["dev"]).output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(4), "{said}");
-    assert!(said.contains("only root may") && said.contains("sudo homing dev"), "{said}");
+    assert!(said.contains("requires root") && said.contains("sudo homing dev"), "{said}");
 }
 
-/// The seconds that it says it took.
+/// Parses the startup time in seconds from the output of `homing dev`.
 fn ready_after_s(said: &str) -> f32 {
     let after = said.split("ready in ").nth(1).unwrap();
     after.split(' ').next().unwrap().parse().unwrap()

@@ -20,7 +20,7 @@ pub(crate) fn for_every_user() {
         assert!(listed.status.success(), "{listed:?}");
         let view: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap();
         let connected = view["nodes"].as_array().unwrap().iter().filter(|node| node["state"] == "ok");
-        assert_eq!(connected.count(), 3, "ready before {node} is connected: {view}");
+        assert_eq!(connected.count(), 3, "`homing dev` reported ready before {node} was connected: {view}");
     }
 
     for_both(|uid| {
@@ -36,11 +36,11 @@ pub(crate) fn for_every_user() {
             });
             server.kill().unwrap();
             server.wait().unwrap();
-            assert!(answers, "{name}");
+            assert!(answers, "no reply from port {name}");
         }
     });
     let log = fs::metadata(ground.run_dir().join("dev/n2/agent.log")).unwrap();
-    assert_eq!(log.permissions().mode() & 0o077, 0, "the log is root's alone");
+    assert_eq!(log.permissions().mode() & 0o077, 0, "only root should have access to the agent log");
 
     let interface = ground.interface();
     dev.interrupt();

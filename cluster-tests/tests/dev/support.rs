@@ -1,4 +1,4 @@
-//! A `homing dev` with a run directory of its own, and what is left of it.
+//! Helpers to run `homing dev` in a private run directory and to check for leftovers.
 //!
 //! `dev` runs as root, as it must. Other verbs and the programs run as two ordinary users.
 
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use cluster_tests::lab;
 use tempfile::TempDir;
 
-/// Where the nodes of one test are. Several `homing dev` can come and go there.
+/// The private directory of one test, in which several `homing dev` instances can run in turn.
 pub(crate) struct Ground {
     directory: TempDir,
     /// A `homing` that all users may run.
@@ -41,7 +41,7 @@ impl Ground {
         self.directory.path().join("run")
     }
 
-    /// Starts `homing dev` without waiting for anything.
+    /// Starts `homing dev` without waiting for it to become ready.
     pub(crate) fn dev(&self, args: &[&str]) -> Dev {
         let log = self.directory.path().join(format!("log-{:?}", Instant::now()));
         let (output, errors) =
@@ -74,14 +74,14 @@ impl Ground {
             let mut command = self.command_of(uid, &["run", "--", "perl", "-e", script]);
             let child = command.stdout(File::create(&log).unwrap()).spawn().unwrap();
             let counter = Counter { child, log };
-            assert!(eventually(|| counter.last() > 0), "it does not count");
+            assert!(eventually(|| counter.last() > 0), "the counter printed nothing");
             let moved = self.command_of(uid, &["move", &counter.pid().to_string(), node]).output().unwrap();
             assert!(moved.status.success(), "{}", String::from_utf8_lossy(&moved.stderr));
             counter
         })
     }
 
-    /// The names and states of the nodes, as the first agent lists them.
+    /// Returns the names and states of the nodes, as listed by the first agent.
     pub(crate) fn nodes(&self) -> Vec<(String, String)> {
         let listed = self.command_of(USERS[0], &["nodes", "--json"]).output().unwrap();
         let view: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap_or_default();
@@ -90,7 +90,7 @@ impl Ground {
         rows.iter().map(|node| (text(&node["name"]), text(&node["state"]))).collect()
     }
 
-    /// The interface of this machine in the nodes' network; to be asked while they are there.
+    /// Returns the sysfs path of this machine's interface in the nodes' network. The nodes must be running.
     pub(crate) fn interface(&self) -> PathBuf {
         let node = fs::read(self.run_dir().join("dev/n1/state/node.json")).unwrap();
         let node: serde_json::Value = serde_json::from_slice(&node).unwrap();
@@ -98,7 +98,7 @@ impl Ground {
         PathBuf::from(format!("/sys/class/net/hm{number}v1"))
     }
 
-    /// What there is on this machine, one line each: processes that were given the directory, mounts, files.
+    /// Lists the processes, mounts and files that still refer to the run directory, one per line.
     pub(crate) fn left(&self) -> Vec<String> {
         let run = self.run_dir();
         let processes = self.processes().into_iter().map(|(pid, line)| format!("process {pid} {line}"));
@@ -108,19 +108,19 @@ impl Ground {
         processes.chain(mounts).chain(files).collect()
     }
 
-    /// Asserts that nothing is left, not even on its way out.
+    /// Waits until all leftovers, including the network interface, are gone, and panics if they remain.
     pub(crate) fn assert_nothing_left(&self, interface: &Path) {
-        assert!(eventually(|| self.left().is_empty()), "left: {:#?}", self.left());
-        assert!(eventually(|| !interface.exists()), "left: {}", interface.display());
+        assert!(eventually(|| self.left().is_empty()), "leftovers: {:#?}", self.left());
+        assert!(eventually(|| !interface.exists()), "leftover interface: {}", interface.display());
     }
 
-    /// The process of this ground that runs a verb, if one does.
+    /// Returns the PID of this test's process that runs the given subcommand, if any.
     pub(crate) fn pid_of(&self, verb: &str) -> Option<u32> {
         let is_it = |line: &str| line.split(' ').nth(1) == Some(verb);
         self.processes().into_iter().find(|(_, line)| is_it(line)).map(|(pid, _)| pid)
     }
 
-    /// Keepers, agents, inits and wardens: they all know the directory.
+    /// Returns the processes whose command line contains the run directory: keepers, agents, inits and wardens.
     fn processes(&self) -> Vec<(u32, String)> {
         let run = self.run_dir().to_string_lossy().into_owned();
         let pids = fs::read_dir("/proc").unwrap().flatten();
@@ -142,12 +142,12 @@ impl Ground {
 
 impl Drop for Ground {
     fn drop(&mut self) {
-        // Only a test that failed leaves anything.
+        // Processes remain only if the test failed.
         self.processes().into_iter().for_each(|(pid, _)| lab::kill(pid));
     }
 }
 
-/// The command in the terminal.
+/// A running `homing dev` command and its log file.
 pub(crate) struct Dev {
     child: Child,
     log: PathBuf,
@@ -162,10 +162,10 @@ impl Dev {
         fs::read_to_string(&self.log).unwrap()
     }
 
-    /// Waits until it has said this.
+    /// Waits until the output contains `text`.
     pub(crate) fn wait_for(&mut self, words: &str) {
         let said = eventually(|| self.said().contains(words) || self.child.try_wait().unwrap().is_some());
-        assert!(said && self.said().contains(words), "it did not say `{words}`: {}", self.said());
+        assert!(said && self.said().contains(words), "`homing dev` did not print `{words}`: {}", self.said());
     }
 
     /// Asserts that it has reported the return of these programs.
@@ -176,7 +176,7 @@ impl Dev {
         }
     }
 
-    /// As Ctrl-C does.
+    /// Sends SIGINT, as Ctrl-C does.
     pub(crate) fn interrupt(&self) {
         signal(self.pid(), "INT");
     }
@@ -186,26 +186,26 @@ impl Dev {
         self.child.wait().unwrap();
     }
 
-    /// Its exit code, when it has ended by itself.
+    /// Waits for the command to exit and returns its exit code.
     pub(crate) fn finish(&mut self) -> i32 {
         let mut status = None;
         eventually(|| {
             status = self.child.try_wait().unwrap();
             status.is_some()
         });
-        status.unwrap_or_else(|| panic!("it does not end: {}", self.said())).code().unwrap()
+        status.unwrap_or_else(|| panic!("`homing dev` did not exit: {}", self.said())).code().unwrap()
     }
 }
 
 impl Drop for Dev {
     fn drop(&mut self) {
-        // It has ended by itself unless the test failed.
+        // The command has already exited unless the test failed.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// A program that counts.
+/// A running program that prints consecutive numbers.
 pub(crate) struct Counter {
     child: Child,
     log: PathBuf,
@@ -216,7 +216,7 @@ impl Counter {
         self.child.id()
     }
 
-    /// The last number that it wrote.
+    /// Returns the last number printed.
     pub(crate) fn last(&self) -> u64 {
         let counted = fs::read_to_string(&self.log).unwrap();
         counted.lines().last().and_then(|line| line.parse().ok()).unwrap_or(0)
@@ -229,13 +229,13 @@ impl Counter {
         let counted = fs::read_to_string(&self.log).unwrap();
         let numbers: Vec<u64> = counted.lines().map_while(|line| line.parse().ok()).collect();
         let gap = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]);
-        assert_eq!(gap, None, "a number is missing");
+        assert_eq!(gap, None, "the counter skipped a number");
     }
 }
 
 impl Drop for Counter {
     fn drop(&mut self) {
-        // It may have ended with its node.
+        // The counter may already have died with its node.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -244,7 +244,7 @@ impl Drop for Counter {
 /// Asserts that these programs go on counting, wherever they are.
 pub(crate) fn assert_counting(counters: &[Counter; 2]) {
     for (counter, before) in counters.iter().zip(counters.each_ref().map(Counter::last)) {
-        assert!(eventually(|| counter.last() > before + 5), "it stands at {before}");
+        assert!(eventually(|| counter.last() > before + 5), "the counter is stuck at {before}");
     }
 }
 
@@ -267,7 +267,7 @@ pub(crate) fn signal(pid: u32, name: &str) {
     assert!(status.unwrap().success(), "cannot send SIG{name} to {pid}");
 }
 
-/// Waits for a condition; false if it does not come.
+/// Polls `condition` until it holds. Returns false on timeout.
 pub(crate) fn eventually(mut condition: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + PATIENCE;
     while !condition() {

@@ -1,4 +1,4 @@
-//! The dashboard over the demo, in a real terminal that is resized meanwhile.
+//! The dashboard showing the demo, in a real terminal that is resized during the test.
 
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
@@ -22,8 +22,8 @@ pub(crate) fn the_dashboard_shows_the_demo() {
     ));
     for (columns, rows) in [(80, 24), (160, 50), (80, 24), (100, 30), (160, 50)] {
         screen.resize(columns, rows);
-        // A frame of that size, with the nodes, the workers, and the calls that they send home.
-        screen.wait_for(&format!("a whole dashboard of {columns}x{rows}"), |lines| {
+        // Wait for a frame of that size that shows the nodes, the workers and their forwarded system calls.
+        screen.wait_for(&format!("a complete dashboard of {columns}x{rows}"), |lines| {
             let has = |words: &str| lines.iter().any(|line| line.contains(words));
             let is_whole = lines.first().is_some_and(|line| line.starts_with(" dev at n1  nodes 3/3"))
                 && lines
@@ -35,8 +35,8 @@ pub(crate) fn the_dashboard_shows_the_demo() {
             is_whole && nodes && has("perl primes") && shows_flow(lines)
         });
     }
-    // Whoever an event is about is named once.
-    screen.wait_for("an event", |lines| lines.iter().any(|line| line.contains(" perl: moved n")));
+    // An event line names its process only once.
+    screen.wait_for("a migration event", |lines| lines.iter().any(|line| line.contains(" perl: moved n")));
     let moved = screen.lines().into_iter().filter(|line| line.contains(" perl: moved n"));
     let events = moved.map(|line| line.rsplit("││").next().unwrap_or_default().to_owned());
     assert_eq!(events.filter(|event| event.matches("perl").count() > 1).collect::<Vec<_>>(), [""; 0]);
@@ -46,7 +46,7 @@ pub(crate) fn the_dashboard_shows_the_demo() {
     screen.wait_for("the shell", |lines| lines.iter().any(|line| line == "it is over"));
     assert_eq!(screen.state("#{alternate_on} #{cursor_flag} #{mouse_any_flag} #{keypad_flag}"), "0 1 0 0");
     let modes = [before, after].map(|file| std::fs::read_to_string(file).unwrap());
-    assert_eq!(modes[0], modes[1], "the terminal's modes are as they were");
+    assert_eq!(modes[0], modes[1], "the terminal modes should be restored");
     drop(screen);
     dev.interrupt();
     assert_eq!(dev.finish(), 0, "{}", dev.said());
@@ -63,14 +63,15 @@ pub(crate) fn q_ends_the_demo_with_its_output() {
     screen.wait_for("the dashboard", |lines| lines.iter().any(|line| line.contains("nodes 3/3")));
     let interface = ground.interface();
     screen.press("q");
-    screen.wait_for("the end", |lines| lines.iter().any(|line| line == "status 0"));
+    screen.wait_for("the exit status of the demo", |lines| lines.iter().any(|line| line == "status 0"));
     let lines = screen.lines();
     let has = |words: &str| lines.iter().any(|line| line.contains(words));
     assert!(has(" ranges, the largest is ") && has("as a sieve confirms"), "{}", lines.join("\n"));
     ground.assert_nothing_left(&interface);
 }
 
-/// Calls of the program's body at a guest: as a line, a row of the list or a cell of the matrix, by the room there is.
+/// Returns whether the screen shows calls forwarded from a guest. Depending on the space, they appear as a summary
+/// line, a list row or a matrix cell.
 fn shows_flow(lines: &[String]) -> bool {
     let line = |line: &String| ["n2>n1 calls", "n3>n1 calls"].iter().any(|words| line.contains(words));
     let cell = |line: &String| {
@@ -85,7 +86,7 @@ fn shows_flow(lines: &[String]) -> bool {
     lines.iter().any(|shown| line(shown) || cell(shown))
 }
 
-/// A shell in a tmux of its own.
+/// A shell in a private tmux server.
 struct Screen {
     socket: PathBuf,
 }
@@ -119,14 +120,14 @@ impl Screen {
         String::from_utf8_lossy(&shown.stdout).lines().map(|line| line.trim_end().to_owned()).collect()
     }
 
-    /// What tmux knows of the terminal's state.
+    /// Returns terminal state, queried with a tmux format string.
     fn state(&self, format: &str) -> String {
         String::from_utf8_lossy(&self.tmux(&["display-message", "-p", format]).stdout).trim().to_owned()
     }
 
     #[track_caller]
     fn wait_for(&self, what: &str, condition: impl Fn(&[String]) -> bool) {
-        assert!(eventually(|| condition(&self.lines())), "{what} is not on:\n{}", self.lines().join("\n"));
+        assert!(eventually(|| condition(&self.lines())), "{what} did not appear on the screen:\n{}", self.lines().join("\n"));
     }
 
     fn tmux(&self, args: &[&str]) -> Output {
@@ -138,7 +139,7 @@ impl Screen {
     fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new("tmux");
         command.arg("-S").arg(&self.socket).args(["-f", "/dev/null"]).args(args).stdin(Stdio::null());
-        // A shell of the test's own terminal may be in a tmux too.
+        // The test itself may be running inside tmux.
         command.env_remove("TMUX").env("LC_ALL", "C.UTF-8");
         command
     }
@@ -146,7 +147,7 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // With its server everything in it ends.
+        // Killing the tmux server terminates everything in it.
         let _ = self.command(&["kill-server"]).output();
     }
 }

@@ -1,4 +1,4 @@
-//! Addresses as machines have them: none yet, several, of two kinds, or none that others could use.
+//! Nodes with unusual addresses: not yet assigned, several, both IPv4 and IPv6, or unreachable for peers.
 
 use std::thread;
 
@@ -13,19 +13,19 @@ pub(crate) fn an_address_that_comes_late(ground: Ground) {
     let lab = cluster(ground, 2);
     let (node, address) = (lab.node(2), lab.node(2).network_address());
     kill(node.agent_pid().unwrap());
-    wait_for("the end of the agent", || node.agent_pid().is_none());
+    wait_for("the agent to exit", || node.agent_pid().is_none());
     node.run(&["ip", "address", "del", &address, "dev", "eth0"]).unwrap();
     thread::scope(|scope| {
         let agent = scope.spawn(|| node.start_agent());
         let says = || String::from_utf8(node.read_file(AGENT_LOG).unwrap_or_default()).unwrap();
-        wait_for("an agent that waits", || says().contains("n2 waits for it"));
+        wait_for("the agent to log that it waits for its address", || says().contains("n2 is waiting for it"));
         node.run(&["ip", "address", "add", &address, "dev", "eth0"]).unwrap();
         agent.join().unwrap().unwrap();
     });
     lab.wait_for_members().unwrap();
 }
 
-/// They are refused before the token is used. The first node has IPv6 alone.
+/// Unusable listen addresses are rejected before the join token is consumed. The first node has only IPv6.
 pub(crate) fn addresses_of_no_use(ground: Ground) {
     let lab = Lab::new(ground, 2).unwrap();
     add(lab.node(1), &["fd00:9::1/64"]);
@@ -36,20 +36,19 @@ pub(crate) fn addresses_of_no_use(ground: Ground) {
     let join = |own: &[&str]| lab.node(2).homing(&[&words(&line)[..], own].concat()).unwrap();
     add(lab.node(2), &["fd00:9::2/64"]);
     for (listen, reason) in [
-        ("127.0.0.1", "127.0.0.1 leads every machine to itself"),
+        ("127.0.0.1", "127.0.0.1 is a loopback address"),
         ("192.0.2.7", "this machine does not have the address 192.0.2.7"),
-        ("fd00:9::2:7749", "if 7749 is to be the port: [fd00:9::2]:7749"),
+        ("fd00:9::2:7749", "if 7749 is meant as the port, write [fd00:9::2]:7749"),
         ("n1", "n1"),
     ] {
         let refused = join(&["--listen", listen]);
         assert!(refused.code != 0 && said(&refused).contains(reason), "{listen}: {}", said(&refused));
     }
     let joined = join(&[]);
-    assert_eq!(joined.code, 0, "the token is still good: {}", said(&joined));
+    assert_eq!(joined.code, 0, "the token should still be valid: {}", said(&joined));
 }
 
-/// Where each machine has addresses of both kinds it does not matter which one is told, and a machine that has one kind alone
-/// is a node like others.
+/// Dual-stack nodes may advertise either address family, and an IPv6-only node works like any other.
 pub(crate) fn two_kinds_of_addresses(ground: Ground) {
     let lab = cluster_with(ground, 4, |lab| {
         for (number, node) in (1..).zip(lab.nodes()) {
@@ -58,7 +57,7 @@ pub(crate) fn two_kinds_of_addresses(ground: Ground) {
         lab.node(4).run(&["ip", "-4", "address", "flush", "dev", "eth0"]).unwrap();
         init(lab.node(1));
         start(lab.node(1));
-        // By IPv6, by IPv4 with another one to be told, and by the one that there is, which has a name.
+        // n2 joins over IPv6, n3 joins over IPv4 but advertises IPv6, and the IPv6-only n4 joins by host name.
         lab.node(4).write_file("/etc/hosts", b"fd00:9::1 alpha.lab.example alpha\n").unwrap();
         for (number, place, flags) in [
             (2, "fd00:9::1".to_owned(), &[][..]),
@@ -95,7 +94,7 @@ pub(crate) fn two_networks(ground: Ground) {
         join(lab, 2, &lab.node(1).address().to_string(), &[]);
         join(lab, 3, "10.99.0.1", &[]);
         for node in lab.nodes() {
-            wait_for("both others, or the one in between", || {
+            wait_for("the node to reach at least one peer", || {
                 node.homing(&["nodes"]).unwrap().text().matches(" ok").count() >= 2
             });
         }
@@ -111,7 +110,7 @@ pub(crate) fn two_networks(ground: Ground) {
     }
 }
 
-/// A node that others reach by the address of a router, which forwards to it what comes for agents and wardens.
+/// Peers reach one node through the address of a NAT router, which forwards the UDP ports of its agent and wardens.
 pub(crate) fn a_router_that_forwards(ground: Ground) {
     let lab = cluster_with(ground, 3, |lab| {
         let [first, inside] = [lab.node(1), lab.node(2)];
@@ -146,7 +145,7 @@ pub(crate) fn a_router_that_forwards(ground: Ground) {
     goes_out_and_home(lab.node(2), "n1");
 }
 
-/// Whoever asks learns which ports are missing.
+/// If only the agent's UDP port is open, `move`, `why` and `doctor` report that the wardens' UDP ports are blocked.
 pub(crate) fn the_agents_port_alone(ground: Ground) {
     let lab = super::case::cluster(ground, 3);
     let ledger = Ledger::start(&lab);
@@ -157,19 +156,19 @@ pub(crate) fn the_agents_port_alone(ground: Ground) {
     let why = lab.node(1).homing(&["why", &pid]).unwrap();
     assert!(why.text().contains("7750-8749"), "{}", why.text());
     let doctor = lab.node(1).homing(&["doctor"]).unwrap();
-    assert!(doctor.text().contains("wardens' ports of n2 are not reached"), "{}", doctor.text());
+    assert!(doctor.text().contains("wardens' UDP ports of n2 are not reachable"), "{}", doctor.text());
     drop(fault);
     migrate(&lab, ledger.pid(), "n2");
     ledger.ends_well();
 }
 
-/// Makes a cluster, whose first node looks for its address itself.
+/// Creates a cluster whose first node detects its own address.
 fn init(node: &LabNode) {
     let made = node.homing(&["init", "--name", node.name()]).unwrap();
     assert_eq!(made.code, 0, "{}", said(&made));
 }
 
-/// `join`, an address and a token, wherever they stand on a line.
+/// Extracts `join`, the address and the token from the output of `token create`.
 fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().skip_while(|word| *word != "join").take(3).collect()
 }
@@ -178,7 +177,7 @@ fn start(node: &LabNode) {
     node.start_agent().unwrap();
 }
 
-/// Has a node join by this address of the first one.
+/// Joins node `number` to the cluster through the given address of the first node, and starts its agent.
 fn join(lab: &Lab, number: usize, place: &str, flags: &[&str]) {
     let line = lab.node(1).homing(&["token", "create"]).unwrap().text();
     let token = *words(&line).get(2).unwrap();
@@ -190,7 +189,7 @@ fn join(lab: &Lab, number: usize, place: &str, flags: &[&str]) {
 
 fn add(node: &LabNode, addresses: &[&str]) {
     for address in addresses {
-        // Nobody else can have it, so it need not be looked for before it is used.
+        // No other host can have this address, so skip IPv6 duplicate address detection.
         let flags = if address.contains(':') { &["nodad"][..] } else { &[] };
         node.run(&[&["ip", "address", "add", address, "dev", "eth0"], flags].concat()).unwrap();
     }
@@ -207,7 +206,7 @@ fn goes_out_and_home(home: &LabNode, guest: &str) {
     assert_eq!(program.finish(PATIENCE).unwrap().code, 0);
 }
 
-/// Of a machine behind a router; nobody else can send there.
+/// Private address of the node behind the router; other nodes cannot reach it directly.
 const INNER: &str = "10.98.0.2";
 
 fn said(finished: &Finished) -> String {

@@ -1,4 +1,4 @@
-//! Agents that die, or stand still, while families are away: wardens and bodies do without them.
+//! Agents are killed or stopped while families are away; wardens and bodies keep working without them.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -8,12 +8,12 @@ use cluster_tests::support::{PATIENCE, migrate, place, times, wait_for};
 
 use super::case::{Ledger, cluster};
 
-/// The home agent.
+/// Killing the home agent does not pause a program that is away.
 pub(crate) fn the_home_agent(ground: Ground) {
     dies(ground, 1);
 }
 
-/// The agent of the node where the body computes and calls.
+/// Killing the agent of the guest does not pause the program that runs there.
 pub(crate) fn the_guest_agent(ground: Ground) {
     dies(ground, 2);
 }
@@ -27,15 +27,15 @@ fn dies(ground: Ground, number: usize) {
         let usual = ledger.longest_gap(LOOK);
         kill(lab.node(number).agent_pid().unwrap());
         let alone = ledger.longest_gap(LOOK);
-        println!("longest time without a record: {usual:.1?} before, {alone:.1?} after the agent's death");
-        assert!(alone < GAP_MAX, "the program stood still for {alone:?}");
+        println!("longest gap between records: {usual:.1?} before, {alone:.1?} after the agent was killed");
+        assert!(alone < GAP_MAX, "the program stalled for {alone:?}");
         come_back(&lab, &[number]);
         is_known(&lab, &ledger);
     }
     ledger.ends_well();
 }
 
-/// Sixteen threads write all the time: whatever is under way when the agent dies is done once.
+/// Sixteen threads write continuously. Each call in flight when the agent dies is executed exactly once.
 pub(crate) fn the_guest_agent_with_calls_in_flight(ground: Ground) {
     let lab = cluster(ground, 3);
     let home = lab.node(1);
@@ -57,7 +57,7 @@ pub(crate) fn the_guest_agent_with_calls_in_flight(ground: Ground) {
     }
 }
 
-/// Every one at once; they come back in another order each time.
+/// Kills all agents at once and restarts them in a different order each round.
 pub(crate) fn every_agent(ground: Ground) {
     let lab = cluster(ground, 3);
     let ledger = Ledger::start(&lab);
@@ -66,16 +66,16 @@ pub(crate) fn every_agent(ground: Ground) {
         migrate(&lab, ledger.pid(), "n2");
         lab.nodes().iter().for_each(|node| kill(node.agent_pid().unwrap()));
         let alone = ledger.longest_gap(LOOK);
-        assert!(alone < GAP_MAX, "the program stood still for {alone:?}");
+        assert!(alone < GAP_MAX, "the program stalled for {alone:?}");
         let since = Instant::now();
         come_back(&lab, order);
         is_known(&lab, &ledger);
-        println!("longest time without a record {alone:.1?}; known again after {:.1?}", since.elapsed());
+        println!("longest gap between records: {alone:.1?}; listed again after {:.1?}", since.elapsed());
     }
     ledger.ends_well();
 }
 
-/// It is no death: nothing is done about it, and nothing twice.
+/// A stopped agent is not treated as dead: no recovery starts and nothing runs twice.
 pub(crate) fn an_agent_that_stands_still(ground: Ground) {
     let lab = cluster(ground, 3);
     let ledger = Ledger::start(&lab);
@@ -85,31 +85,32 @@ pub(crate) fn an_agent_that_stands_still(ground: Ground) {
         suspend(agent);
         let alone = ledger.longest_gap(Duration::from_secs(u64::try_from(times(2, 10)).unwrap()));
         resume(agent);
-        assert!(alone < GAP_MAX, "the program stood still for {alone:?}");
+        assert!(alone < GAP_MAX, "the program stalled for {alone:?}");
         assert_eq!(lab.node(number).agent_pid(), Some(agent));
         lab.wait_for_members().unwrap();
         is_known(&lab, &ledger);
-        println!("longest time without a record while the agent of n{number} stood still: {alone:.1?}");
+        println!("longest gap between records while the agent of n{number} was stopped: {alone:.1?}");
     }
     ledger.ends_well();
 }
 
-/// Starts these agents again, in this order.
+/// Restarts the agents of the given nodes in the given order.
 fn come_back(lab: &Lab, numbers: &[usize]) {
     for node in numbers.iter().map(|number| lab.node(*number)) {
-        wait_for("the end of the agent", || node.agent_pid().is_none());
+        wait_for("the agent to exit", || node.agent_pid().is_none());
         node.start_agent().unwrap();
     }
     lab.wait_for_members().unwrap();
 }
 
-/// The agents have found the wardens again.
+/// Waits until the agents have found the wardens again and list the program as away at n2.
 fn is_known(lab: &Lab, ledger: &Ledger<'_>) {
     let expected = Some(("n2".to_owned(), "away".to_owned()));
-    wait_for("its place in the list", || place(lab, ledger.pid()) == expected);
+    wait_for("the program to be listed as away at n2", || place(lab, ledger.pid()) == expected);
 }
 
-/// Numbers, in a file of each thread's own: none missing, none double, none out of order.
+/// A script whose threads each write numbers to their own file, then check that none is missing, duplicated or
+/// reordered.
 const WRITERS: &str = r#"
 import os, sys, tempfile, threading
 stop = sys.argv[1]
@@ -131,8 +132,8 @@ for file, count in zip(files, counts):
 print(sum(counts), "writes of 16 threads, each once and in order")
 "#;
 
-/// For what a program does meanwhile.
+/// How long the program is observed after each fault.
 const LOOK: Duration = Duration::from_millis(700);
 
-/// The program is not to notice anything; a busy machine is not always quick.
+/// Longest allowed pause. The program should not pause at all, but a busy machine adds delays.
 const GAP_MAX: Duration = Duration::from_millis(500);

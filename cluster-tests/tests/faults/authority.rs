@@ -1,4 +1,4 @@
-//! Another authority takes over from the one by which the nodes know each other.
+//! Rotation of the cluster's certificate authority (CA).
 
 use cluster_tests::lab::{Ground, LabNode, kill};
 use cluster_tests::support::{migrate, wait_for};
@@ -6,8 +6,8 @@ use cluster_tests::support::{migrate, wait_for};
 use super::case::{Ledger, cluster};
 use super::members::as_root;
 
-/// Nobody is locked out, also who was not there, and whoever is away does not notice. What the former authority has signed is
-/// worth nothing afterwards.
+/// No node is locked out, even one that was down during the rotation, and programs that are away are unaffected. Tokens
+/// and certificates of the old CA are rejected afterwards.
 pub(crate) fn another_authority(ground: Ground) {
     let lab = cluster(ground, 3);
     let ledger = Ledger::start(&lab);
@@ -19,19 +19,19 @@ pub(crate) fn another_authority(ground: Ground) {
     stop_agent(lab.node(3));
     done(lab.node(1), &["ca", "rotate", "--no-wait"]);
     let told = || done(lab.node(2), &["ca", "show"]);
-    wait_for("a node that is waited for", || told().contains("waits for n3 to trust it"));
+    wait_for("the rotation to wait for n3", || told().contains("waiting for n3 to trust the new CA"));
     let again = lab.node(1).homing(&["ca", "rotate"]).unwrap();
-    assert!(String::from_utf8_lossy(&again.errors).contains("taking over already"));
+    assert!(String::from_utf8_lossy(&again.errors).contains("rotation is already in progress"));
     assert_eq!(authorities(lab.node(1)).len(), 2);
     lab.node(3).start_agent().unwrap();
     for node in lab.nodes() {
-        wait_for("the new authority alone", || {
+        wait_for("the node to trust only the new CA", || {
             let now = authorities(node);
             now.len() == 1 && now != old
         });
     }
 
-    // What they know is on their disks.
+    // Restart the agents to check that the new CA is persisted.
     for node in lab.nodes() {
         stop_agent(node);
         node.start_agent().unwrap();
@@ -42,7 +42,7 @@ pub(crate) fn another_authority(ground: Ground) {
     let words: Vec<&str> = old_token.split_whitespace().skip(1).collect();
     let state = ["--state-dir", "/tmp/joiner"];
     let refused = lab.node(3).homing(&[&words, &state[..]].concat()).unwrap();
-    assert_ne!(refused.code, 0, "a token of the former authority is good");
+    assert_ne!(refused.code, 0, "a token of the old CA was accepted");
     let new_token = done(lab.node(1), &["token", "create"]);
     let words: Vec<&str> = new_token.split_whitespace().skip(1).collect();
     done(lab.node(3), &[&words, &state[..], &["--name", "n4"]].concat());
@@ -51,7 +51,7 @@ pub(crate) fn another_authority(ground: Ground) {
     stop_agent(lab.node(3));
     as_root(lab.node(3), &format!("mv {IDENTITY} /tmp/own && cp -a /tmp/stolen {IDENTITY}"));
     lab.node(3).start_agent().unwrap();
-    wait_for("a certificate that nobody takes", || {
+    wait_for("the old certificate to be rejected", || {
         done(lab.node(3), &["events"]).contains("a certificate of another cluster")
     });
     stop_agent(lab.node(3));
@@ -61,7 +61,7 @@ pub(crate) fn another_authority(ground: Ground) {
     ledger.ends_well();
 }
 
-/// The digits of those by whose certificates a node knows the others.
+/// Returns the fingerprints of the CAs that a node trusts.
 fn authorities(node: &LabNode) -> Vec<String> {
     let shown: serde_json::Value = serde_json::from_str(&done(node, &["ca", "show", "--json"])).unwrap();
     let authorities = shown["ca"]["authorities"].as_array().unwrap().iter();
@@ -70,7 +70,7 @@ fn authorities(node: &LabNode) -> Vec<String> {
 
 fn stop_agent(node: &LabNode) {
     kill(node.agent_pid().unwrap());
-    wait_for("the end of the agent", || node.agent_pid().is_none());
+    wait_for("the agent to exit", || node.agent_pid().is_none());
 }
 
 fn done(node: &LabNode, args: &[&str]) -> String {
@@ -79,5 +79,5 @@ fn done(node: &LabNode, args: &[&str]) -> String {
     done.text()
 }
 
-/// A node's key, its certificate, and those by which it knows the others.
+/// Directory with a node's key, its certificate and its trusted CAs.
 const IDENTITY: &str = "/var/lib/homing/identity";

@@ -1,7 +1,7 @@
-//! Nodes whose clocks are wrong: the date jumps, or all time runs faster or slower than elsewhere.
+//! Nodes with faulty clocks: the wall clock jumps, or all clocks run faster or slower than at other nodes.
 //!
-//! No namespace gives a process another date. So agents and wardens load a library that does: they import their clocks
-//! from the C library, and `CLOCK_REALTIME` is nowhere else read.
+//! Time namespaces cannot shift the wall clock, so agents and wardens preload a library that does. This works because
+//! they read all clocks, including `CLOCK_REALTIME`, through the C library.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,7 +15,8 @@ use super::case::{Ledger, cluster};
 use super::machines::another_one;
 use super::network::{Direction, Fault};
 
-/// Nobody notices that a date has jumped; an agent that starts with a wrong one is refused, and says why.
+/// A wall clock jump has no effect on a running cluster. An agent that starts with a wrong date is refused and reports
+/// why.
 pub(crate) fn a_date_that_jumps(ground: Ground) {
     let lab = cluster(ground, 3);
     install(&lab);
@@ -30,22 +31,22 @@ pub(crate) fn a_date_that_jumps(ground: Ground) {
         for (number, seconds) in [(2, DAY_S), (1, -DAY_S), (2, -DAY_S), (3, DAY_S), (1, DAY_S)] {
             jump(number, seconds);
             let alone = ledger.longest_gap(LOOK);
-            println!("n{number} at {seconds} s: longest time without a record {alone:.1?}");
-            assert!(alone < GAP_MAX, "the program stood still for {alone:?}");
+            println!("clock of n{number} offset by {seconds} s: longest gap between records {alone:.1?}");
+            assert!(alone < GAP_MAX, "the program stalled for {alone:?}");
             nobody_is_lost(&lab);
         }
         migrate(&lab, ledger.pid(), "n3");
         migrate(&lab, ledger.pid(), "n2");
-        // Longer than the lease of all that.
+        // By now the jumps have lasted longer than the lease.
         (1..=3).for_each(|number| jump(number, 0));
         assert!(ledger.longest_gap(LOOK) < GAP_MAX);
     }
     let agent = lab.node(3).agent_pid().unwrap();
     jump(3, -DAY_S);
     kill(agent);
-    wait_for("the end of the agent", || lab.node(3).agent_pid().is_none());
+    wait_for("the agent to exit", || lab.node(3).agent_pid().is_none());
     lab.node(3).start_agent_with(&[], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]).unwrap();
-    wait_for("the reason", || {
+    wait_for("the clock error in the event log", || {
         let events = lab.node(3).homing(&["events"]).unwrap().text();
         events.contains("not yet valid (compare the clocks)")
     });
@@ -54,7 +55,7 @@ pub(crate) fn a_date_that_jumps(ground: Ground) {
     ledger.ends_well();
 }
 
-/// Certificates hold for a year, and a cluster for as long as it likes.
+/// Certificates are valid for a year, so a cluster that runs longer must renew them.
 pub(crate) fn certificates_that_end(ground: Ground) {
     let lab = cluster(ground, 3);
     install(&lab);
@@ -66,15 +67,15 @@ pub(crate) fn certificates_that_end(ground: Ground) {
     migrate(&lab, ledger.pid(), "n2");
     for days in [250, 500] {
         jump(days);
-        // Those that were given in the last round would have ended by now.
+        // The certificates of the previous round are now due for renewal.
         restart(&lab, 1..=3, &[], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]);
         for node in lab.nodes() {
-            let renewed = format!("{} has a new certificate for 360 days", node.name());
-            wait_for("another certificate", || node.homing(&["events"]).unwrap().text().contains(&renewed));
+            let renewed = format!("{} has a new certificate, valid for 360 days", node.name());
+            wait_for("the certificate to be renewed", || node.homing(&["events"]).unwrap().text().contains(&renewed));
         }
         ledger.wait_for_more();
     }
-    // All of them have ended now, so that nobody talks to anybody.
+    // Now all certificates have expired, so the nodes cannot connect until they renew them.
     jump(900);
     restart(&lab, 1..=3, &[], &[PRELOAD, ("CLOCK_JUMP_FILE", JUMP_FILE)]);
     ledger.ends_well();
@@ -85,12 +86,12 @@ fn nobody_is_lost(lab: &Lab) {
         let asked = node.homing(&["nodes", "--json"]).unwrap();
         let nodes: serde_json::Value = serde_json::from_slice(&asked.output).unwrap();
         for seen in nodes["nodes"].as_array().unwrap() {
-            assert_ne!(seen["state"], "lost", "at {}", node.name());
+            assert_ne!(seen["state"], "lost", "a node is reported as lost at {}", node.name());
         }
     }
 }
 
-/// Where a clock is wrong by a tenth the body stands still before home gives it up, nevertheless.
+/// Even if one clock is off by 10 %, the body freezes before home declares it lost.
 pub(crate) fn a_clock_that_is_fast_or_slow(ground: Ground) {
     let lab = cluster(ground, 3);
     install(&lab);
@@ -106,7 +107,7 @@ pub(crate) fn a_clock_that_is_fast_or_slow(ground: Ground) {
         let (mut worked, mut ticks) = (Duration::ZERO, 0);
         let mut spinner = spinner;
         while !spinner.has_ended().unwrap() {
-            assert!(cut.elapsed() < PATIENCE, "the job does not end");
+            assert!(cut.elapsed() < PATIENCE, "the job did not exit");
             let now = usage(body).map_or(ticks, |usage| usage.own.user);
             if now > ticks {
                 (ticks, worked) = (now, cut.elapsed());
@@ -115,11 +116,12 @@ pub(crate) fn a_clock_that_is_fast_or_slow(ground: Ground) {
         }
         let ended = cut.elapsed();
         println!(
-            "home at {home}, guest at {guest}: the body worked for {worked:.2?}, the job ended after {ended:.2?}"
+            "clock rate {home} at home, {guest} at the guest: the body ran for {worked:.2?}, the job \
+             exited after {ended:.2?}"
         );
         assert_eq!(spinner.finish(PATIENCE).unwrap().code, JOB_LOST);
-        assert!(worked + MARGIN < ended, "it worked until home gave it up");
-        wait_for("the end of the body", || lab.node(2).bodies().unwrap().is_empty());
+        assert!(worked + MARGIN < ended, "the body was still running when home declared it lost");
+        wait_for("the body to exit", || lab.node(2).bodies().unwrap().is_empty());
         drop(fault);
         lab.wait_for_members().unwrap();
     }
@@ -132,7 +134,7 @@ fn start_spinner(lab: &Lab) -> Running {
     lab.node(1).exec(&spin).unwrap()
 }
 
-/// Gives every node the library.
+/// Compiles the fake clock library and installs it at every node.
 fn install(lab: &Lab) {
     let directory = tempfile::tempdir().unwrap();
     let library = directory.path().join("clocks.so");
@@ -147,17 +149,18 @@ const PRELOAD: (&str, &str) = ("LD_PRELOAD", "/tmp/clocks.so");
 const JUMP_FILE: &str = "/tmp/jump";
 const DAY_S: i64 = 86_400;
 
-/// Of home's programs whose clocks run at another rate.
+/// Lease in seconds for the clock drift test.
 const LEASE_S: &str = "8";
 
-/// What is left between the two where a clock is wrong, less than half of it.
+/// Required time between the body's freeze and the job's exit. It is less than half of the margin expected despite the
+/// drift.
 const MARGIN: Duration = Duration::from_millis(200);
 
-/// Exit code of a job whose body is gone.
+/// Exit code of a job whose body was lost.
 const JOB_LOST: i32 = 75;
 
-/// For what a program does meanwhile.
+/// How long the program is observed after each jump.
 const LOOK: Duration = Duration::from_millis(1200);
 
-/// The program is not to notice anything; a busy machine is not always quick.
+/// Longest allowed pause. The program should not pause at all, but a busy machine adds delays.
 const GAP_MAX: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Programs that are hard to move because they are never the same for long, and one that cannot be moved everywhere.
+//! Programs that are hard to migrate because their state changes constantly, and targets that lack CPU features.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use super::case::{Ledger, cluster};
 use super::machines::another_one;
 
-/// Processes, threads and programs that begin while their family is moved: none is lost, and none is double.
+/// Forks, thread creations and execs during a migration are neither lost nor duplicated.
 pub(crate) fn births_during_moves(ground: Ground) {
     let lab = cluster(ground, 3);
     for (program, short, full) in [
@@ -25,7 +25,7 @@ pub(crate) fn births_during_moves(ground: Ground) {
     another_one(&lab);
 }
 
-/// Ten thousand signals in a second, of both kinds, while the program that gets them is moved.
+/// A program receives 10,000 standard and real-time signals per second while it is migrated.
 pub(crate) fn a_storm_of_signals(ground: Ground) {
     let lab = cluster(ground, 3);
     for _ in 0..times(1, 10) {
@@ -34,7 +34,7 @@ pub(crate) fn a_storm_of_signals(ground: Ground) {
     another_one(&lab);
 }
 
-/// It does the same as a run that nobody moves.
+/// Migrates `program` repeatedly and asserts that it behaves like a native run.
 fn travels(lab: &Lab, program: GuestProgram, length: &str, rounds: usize) {
     let directory = TempDir::new().unwrap();
     let at_home = format!("/tmp/{}", program.name());
@@ -53,11 +53,11 @@ fn travels(lab: &Lab, program: GuestProgram, length: &str, rounds: usize) {
         let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
         panic!("{}: {}", program.name(), causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
     });
-    println!("{}: {} moves", program.name(), journey.moves);
+    println!("{}: {} migrations", program.name(), journey.moves);
 }
 
-/// A node whose processor lacks what the program may use is refused before anything is stopped, with what it lacks; any
-/// other node will do.
+/// A target whose CPU lacks a feature that the program may use is refused before the program is frozen. The error names
+/// the feature, and other nodes still accept the program.
 pub(crate) fn a_processor_that_lacks_something(ground: Ground) {
     let lab = cluster(ground, 3);
     let ledger = Ledger::start(&lab);
@@ -69,7 +69,7 @@ pub(crate) fn a_processor_that_lacks_something(ground: Ground) {
     let masked: Vec<&str> = masked.into_iter().filter(|flag| flags.contains(flag)).collect();
     for flag in masked.iter().take(times(2, 10)) {
         kill(lab.node(2).agent_pid().unwrap());
-        wait_for("the end of the agent", || lab.node(2).agent_pid().is_none());
+        wait_for("the agent to exit", || lab.node(2).agent_pid().is_none());
         lab.node(2).start_agent_with(&["--without-cpu", flag], &[]).unwrap();
         lab.wait_for_members().unwrap();
         for at in ["n1", "n3"] {
@@ -77,7 +77,7 @@ pub(crate) fn a_processor_that_lacks_something(ground: Ground) {
                 migrate(&lab, ledger.pid(), at);
             }
             let refused = try_to_migrate(&lab, ledger.pid(), "n2").unwrap_err();
-            assert!(refused.contains(&format!("its processor lacks {flag}")), "{refused}");
+            assert!(refused.contains(&format!("the node's CPU lacks {flag}")), "{refused}");
             assert_eq!(place(&lab, ledger.pid()).unwrap().0, at);
             ledger.wait_for_more();
         }
@@ -88,5 +88,5 @@ pub(crate) fn a_processor_that_lacks_something(ground: Ground) {
     ledger.ends_well();
 }
 
-/// At each stop of the way.
+/// Time that the program spends at each node of its route.
 const DWELL: Duration = Duration::from_millis(40);

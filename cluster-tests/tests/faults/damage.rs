@@ -1,12 +1,12 @@
-//! Memory that is another one when it arrives.
+//! Memory that is corrupted in transit.
 
 use cluster_tests::lab::{Ground, Program, User, programs};
 use cluster_tests::support::{PATIENCE, migrate, restart, times};
 
 use super::case::{Ledger, cluster};
 
-/// A bit of some batches of pages is flipped behind the digest: they are sent again. If all are, the move is called off,
-/// and the program goes on where it was.
+/// A bit is flipped in some page batches after their digest is computed, and those batches are sent again. If every
+/// batch is corrupted, the migration is aborted and the program continues where it was.
 pub(crate) fn memory_damaged_on_its_way(ground: Ground) {
     let lab = cluster(ground, 3);
     lab.node(1).install(&programs().unwrap().join("memhash"), "/tmp/memhash").unwrap();
@@ -27,8 +27,8 @@ pub(crate) fn memory_damaged_on_its_way(ground: Ground) {
     }
     let finished = running.finish(PATIENCE).unwrap();
     assert_eq!(finished.code, 0, "{}", finished.text());
-    assert!(moves >= 3, "{moves} moves were too few");
-    println!("{moves} moves with every fiftieth batch damaged: {}", finished.text().trim());
+    assert!(moves >= 3, "only {moves} migrations finished before the program exited");
+    println!("{moves} migrations with every 50th batch corrupted: {}", finished.text().trim());
 
     restart(&lab, 1..=3, &[], &[("HOMING_FAIL", "pages:damage 1")]);
     let ledger = Ledger::start(&lab);
@@ -36,7 +36,7 @@ pub(crate) fn memory_damaged_on_its_way(ground: Ground) {
     let refused = lab.node(1).homing(&["move", &ledger.pid().to_string(), "n2"]).unwrap();
     let reason = String::from_utf8_lossy(&refused.errors).into_owned();
     assert_eq!(refused.code, 1, "{reason}");
-    assert!(reason.contains("damaged 3 times in a row"), "{reason}");
+    assert!(reason.contains("corrupted 3 times in a row"), "{reason}");
     ledger.wait_for_more();
     restart(&lab, 1..=3, &[], &[]);
     migrate(&lab, ledger.pid(), "n2");

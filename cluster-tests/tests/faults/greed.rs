@@ -1,4 +1,4 @@
-//! Bodies that want all of their guest: they get what a family may have, and others there do not notice.
+//! Bodies that try to exhaust their guest's resources hit their family's limits and do not affect other families.
 
 use std::io::Write;
 use std::process::ChildStdin;
@@ -9,11 +9,12 @@ use cluster_tests::support::{PATIENCE, migrate, restart, times, wait_for};
 
 use super::case::{Ledger, cluster};
 
-/// The kernel ends a body for want of memory: its program ends as one does that this befalls at home, and nobody else.
+/// When the OOM killer kills a body, its program exits as it would after an OOM kill at home, and no other program is
+/// affected.
 pub(crate) fn memory(ground: Ground) {
     let lab = cluster(ground, 3);
     restart(&lab, 2..=2, &["--guest-memory", GUEST_MEMORY], &[]);
-    // Containers have no control groups of their own, so one of this machine's stands for all memory of theirs.
+    // Containers cannot create cgroups, so a cgroup of this machine stands in for their memory limit.
     let machine = Group::new(Limit::Memory(BODY_MEMORY_MAX)).unwrap();
     for _ in 0..times(2, 20) {
         let other = Ledger::start(&lab);
@@ -26,26 +27,26 @@ pub(crate) fn memory(ground: Ground) {
         let asked = Instant::now();
         let pid = eater.running.pid();
         let finished = eater.running.finish(PATIENCE).unwrap();
-        println!("ended with {} after {:.1?}", finished.code, asked.elapsed());
+        println!("the program exited with {} after {:.1?}", finished.code, asked.elapsed());
         assert_eq!(finished.code, KILLED, "{}", lab.node(1).logs());
         if ground == Ground::Namespaces {
             let reason = format!("{pid}: out of memory on n2");
-            wait_for("the reason", || lab.node(1).homing(&["events"]).unwrap().text().contains(&reason));
+            wait_for("the OOM kill in the event log", || lab.node(1).homing(&["events"]).unwrap().text().contains(&reason));
         }
         other.wait_for_more();
         other.ends_well();
     }
 }
 
-/// A program that makes processes without end makes as many as its family may have. It is told so as at home, nothing is
-/// left of those that there was no room for, and it can still be moved.
+/// A fork bomb stops at its family's task limit. It gets `EAGAIN` as it would at home, failed forks leave no processes
+/// behind, and it can still be migrated.
 pub(crate) fn processes(ground: Ground) {
     let lab = cluster(ground, 3);
     for _ in 0..times(1, 10) {
         let other = Ledger::start(&lab);
         migrate(&lab, other.pid(), "n2");
         let mut bomb = Greedy::at_guest(&lab, FORK_BOMB);
-        // To make thousands takes minutes, and shows nothing else.
+        // Lower the limit: creating thousands of processes takes minutes and tests nothing more.
         tighten(bomb.body, Limit::Pids(TASKS)).unwrap();
         bomb.say("go");
         let is_over = |output: &[u8]| output.ends_with(b"child\n") || output.ends_with(b"left\n");
@@ -63,7 +64,7 @@ pub(crate) fn processes(ground: Ground) {
     }
 }
 
-/// A Python program that is at `n2` and waits for a word.
+/// A Python program at `n2` that waits for a line on standard input before it starts consuming resources.
 struct Greedy {
     running: Running,
     stdin: ChildStdin,
@@ -88,7 +89,7 @@ impl Greedy {
     }
 }
 
-/// Takes memory until there is no more.
+/// A script that allocates memory until it is killed.
 const MEMORY_EATER: &str = r#"
 import sys
 print("ready", flush=True)
@@ -98,7 +99,7 @@ while True:
     eaten.append(b"x" * (1 << 20))
 "#;
 
-/// Makes processes until there is no room for more, ends them, and looks for others.
+/// A script that forks until that fails, kills its children, and checks that no other child exists.
 const FORK_BOMB: &str = r#"
 import errno, os, signal, sys
 print("ready", flush=True)
@@ -123,14 +124,14 @@ except ChildProcessError:
 sys.stdin.readline()
 "#;
 
-/// As a shell says it: 128 and SIGKILL.
+/// Exit status that a shell reports for SIGKILL: 128 + 9.
 const KILLED: i32 = 137;
 
-/// Of all bodies of the guest, as its agent is told.
+/// Value of `--guest-memory`: the limit for all bodies at the guest.
 const GUEST_MEMORY: &str = "192M";
 
-/// On top of what a body has when it is put under a limit.
+/// Memory that a body may allocate after it has been moved into the cgroup.
 const BODY_MEMORY_MAX: u64 = 48 << 20;
 
-/// Processes and threads of a family, with its init.
+/// Limit on the processes and threads of a family, including its init.
 const TASKS: u32 = 40;

@@ -1,4 +1,4 @@
-//! Copied disks: one identity is one living node.
+//! Cloned disks: only one running node may use an identity.
 
 use std::fs;
 use std::path::Path;
@@ -11,10 +11,10 @@ use cluster_tests::support::{PATIENCE, migrate, times, wait_for};
 
 use super::case::cluster_with;
 
-/// The disk of `n2` runs in another machine as well, while programs are away from it and to it: nobody of them notices, and
-/// the copy is told what it is.
+/// A second machine starts with a copy of the disk of `n2`, while `n2` is home to one migrated program and guest to
+/// another. Neither program is affected, and the clone reports that it is a copy.
 pub(crate) fn a_copied_disk(ground: Ground) {
-    // A server, so that there is a vote to be lost.
+    // Make n2 a Raft server, so that a vote is at stake.
     let lab = cluster_with(ground, 4, |lab| lab.start_cluster_with(3).unwrap());
     let from_it = start_counter(lab.node(2));
     migrate_from(lab.node(2), from_it.pid(), "n3");
@@ -24,16 +24,16 @@ pub(crate) fn a_copied_disk(ground: Ground) {
     let copy = lab.node(4);
     let left = copy.homing(&["leave"]).unwrap();
     assert_eq!(left.code, 0, "{}", said(&left));
-    wait_for("its agent's end", || copy.agent_pid().is_none());
+    wait_for("the agent of n4 to exit", || copy.agent_pid().is_none());
     let own = format!("{}:7749", copy.address());
     for turn in 0..times(2, 20) {
         copy_disk(lab.node(2), copy);
         let mut agent = vec!["agent", "--allow-root", "--no-balance"];
         if turn % 2 == 0 {
-            // It looks itself whether its node is still where it was.
+            // With a new listen address, the clone itself checks whether the original still runs at the old one.
             agent.extend(["--listen", &own]);
         } else {
-            // Nothing there tells that the address was another one; the others find out.
+            // With an edited state file, the clone cannot see that its address changed, so its peers must detect it.
             let file = "/var/lib/homing/node.json";
             let node = String::from_utf8(copy.read_file(file).unwrap()).unwrap();
             let former = format!("{}:7749", lab.node(2).address());
@@ -44,7 +44,7 @@ pub(crate) fn a_copied_disk(ground: Ground) {
         assert_eq!(refused.code, 1, "{}", said(&refused));
         assert!(said(&refused).contains("this machine is a copy of n2"), "{}", said(&refused));
         assert!(said(&refused).contains("homing leave --force"), "{}", said(&refused));
-        // What it was told is not forgotten by trying again, and neither can it expel anybody.
+        // The clone remembers its rejection, so it cannot remove the original from the cluster with `leave`.
         let again = copy.homing(&["leave"]).unwrap();
         assert_ne!(again.code, 0);
         thread::sleep(LOOK);
@@ -53,7 +53,7 @@ pub(crate) fn a_copied_disk(ground: Ground) {
     assert_eq!(forgotten.code, 0, "{}", said(&forgotten));
     assert!(
         said(&lab.node(1).homing(&["node", "revoke", "n2"]).unwrap()).contains("programs"),
-        "it was touched"
+        "the clone affected the original n2"
     );
     for (node, program) in [(lab.node(2), from_it), (lab.node(1), to_it)] {
         migrate_from(node, program.pid(), "home");
@@ -77,7 +77,7 @@ fn said(finished: &Finished) -> String {
     String::from_utf8_lossy(&finished.errors).into_owned()
 }
 
-/// What a clone of the virtual machine has: everything that was on the disk.
+/// Copies a node's state directory, as cloning its virtual machine would.
 fn copy_disk(from: &LabNode, to: &LabNode) {
     let state = |node: &LabNode| format!("/proc/{}/root/var/lib/homing", node.init_pid());
     let _ = fs::remove_dir_all(Path::new(&state(to)));
@@ -85,5 +85,5 @@ fn copy_disk(from: &LabNode, to: &LabNode) {
     assert!(copied.success());
 }
 
-/// Longer than a restart of the original would need to end its programs.
+/// Longer than the cluster would take to terminate the original's programs if it mistook the clone for a restart.
 const LOOK: Duration = Duration::from_millis(600);

@@ -1,4 +1,4 @@
-//! Lines that are bad in other ways than by losing what is sent: late, in another order, double, damaged, slow, narrow.
+//! Link faults other than packet loss: delay, reordering, duplication, corruption, low bandwidth and a small MTU.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -9,33 +9,33 @@ use cluster_tests::support::{PATIENCE, is_full, migrate, restart, times, try_to_
 use super::case::{Ledger, cluster};
 use super::network::{Direction, Fault};
 
-/// Datagrams come late, in another order, twice, or damaged.
+/// Datagrams are delayed, reordered, duplicated or corrupted.
 pub(crate) fn datagrams_out_of_order(ground: Ground) {
     let lab = cluster(ground, 3);
     for round in 0..times(2, 20) {
         let ledger = Ledger::start(&lab);
-        // The longer ones make a call take as long as the jitter, so that there are few.
+        // With the longer delay every system call takes as long as the jitter, so use a shorter route.
         let (delay_ms, route): (&str, &[&str]) =
             if round % 2 == 0 { ("20", &["n2", "n3", "n2"]) } else { ("200", &["n2"]) };
         let shim = Shim::begin(lab.node(2), [delay_ms, "25", "10", "1"]);
         let began = Instant::now();
         for to in route {
             while let Err(reason) = try_to_migrate(&lab, ledger.pid(), to) {
-                println!("up to {delay_ms} ms: {reason}");
-                assert!(began.elapsed() < PATIENCE && !ledger.has_ended(), "no move is made");
+                println!("delay up to {delay_ms} ms: {reason}");
+                assert!(began.elapsed() < PATIENCE && !ledger.has_ended(), "no migration succeeded");
             }
             ledger.wait_for_more();
         }
         let counts = shim.end();
-        println!("up to {delay_ms} ms: {} moves in {:.1?}, {counts}", route.len(), began.elapsed());
+        println!("delay up to {delay_ms} ms: {} migrations in {:.1?}, {counts}", route.len(), began.elapsed());
         assert!(counts.split(' ').all(|count| count == "lost=0" || !count.ends_with("=0")), "{counts}");
         lab.wait_for_members().unwrap();
         ledger.ends_well();
     }
 }
 
-/// A program that dirties its memory as fast as such a line carries it does not move, and does not stand still for long
-/// either; one that does not, moves.
+/// A program that dirties memory as fast as a slow link can carry it does not migrate, and is not frozen for long. A
+/// program that dirties less does migrate.
 pub(crate) fn a_slow_line(ground: Ground) {
     let lab = cluster(ground, 3);
     lab.node(1).install(&programs().unwrap().join("memhash"), "/tmp/memhash").unwrap();
@@ -49,11 +49,11 @@ pub(crate) fn a_slow_line(ground: Ground) {
             let began = Instant::now();
             let order = lab.node(1).start_homing(&["move", &memhash.pid().to_string(), "n2"]).unwrap();
             let stood = longest_silence(&memhash, order);
-            println!("{rate}: {} after {:.1?}, it stood still for {:.1?}", stood.1, began.elapsed(), stood.0);
-            assert!(stood.0 < STANDSTILL_MAX, "it stood still for {:?}", stood.0);
-            // Where it rests for a moment at the right time, the line is fast enough for what is left.
+            println!("{rate}: {} after {:.1?}, the program stalled for {:.1?}", stood.1, began.elapsed(), stood.0);
+            assert!(stood.0 < STANDSTILL_MAX, "the program stalled for {:?}", stood.0);
+            // The migration can succeed if the program happens to pause, so that few dirty pages remain.
             let has_moved = stood.1.is_empty();
-            assert!(has_moved || stood.1.contains("changes faster than the line"), "{}", stood.1);
+            assert!(has_moved || stood.1.contains("changes faster than the network"), "{}", stood.1);
             let ledger = Ledger::start(&lab);
             if *rate != "1mbit" {
                 for to in ["n2", "home"] {
@@ -74,7 +74,7 @@ pub(crate) fn a_slow_line(ground: Ground) {
     }
 }
 
-/// The longest time for which it writes nothing until the order is carried out or not, and what was said then.
+/// Waits for the `move` command to exit. Returns the program's longest gap in output and the command's standard error.
 fn longest_silence(program: &Running, mut order: Running) -> (Duration, String) {
     let (mut longest, mut seen, mut last) = (Duration::ZERO, 0, Instant::now());
     while !order.has_ended().unwrap() {
@@ -89,12 +89,12 @@ fn longest_silence(program: &Running, mut order: Running) -> (Duration, String) 
     (longest, String::from_utf8_lossy(&errors).trim().to_owned())
 }
 
-/// The path takes shorter datagrams from one moment to the next; then none at all, for a while.
+/// The path MTU drops suddenly; later the link is blocked completely for a while.
 pub(crate) fn a_narrow_line(ground: Ground) {
     let lab = cluster(ground, 3);
     for _ in 0..times(1, 10) {
         lab.nodes().iter().for_each(|node| set_mtu(node, 9000));
-        // The connections of the agents, and of the wardens below, find out how much goes through.
+        // Restart, so that the connections of the agents and of the wardens below discover the large MTU.
         restart(&lab, 1..=3, &[], &[]);
         let ledger = Ledger::start(&lab);
         let blocks = start_blocks(&lab);
@@ -106,20 +106,20 @@ pub(crate) fn a_narrow_line(ground: Ground) {
             let before = written();
             wait_for(what, || written() > before + 200);
         };
-        wait_for_blocks("large blocks on a wide line");
+        wait_for_blocks("progress with MTU 9000");
         set_mtu(lab.node(2), 1280);
         let narrowed = Instant::now();
-        wait_for_blocks("large blocks on a narrow line");
-        println!("large blocks went on {:.1?} after the line was narrowed", narrowed.elapsed());
+        wait_for_blocks("progress with MTU 1280");
+        println!("large writes resumed {:.1?} after the MTU dropped", narrowed.elapsed());
         ledger.wait_for_more();
         let fault = Fault::begin(lab.node(2), "drop", Direction::Both);
         thread::sleep(BLOCKED);
         drop(fault);
-        wait_for_blocks("large blocks after the line was blocked");
+        wait_for_blocks("progress after the link was unblocked");
         lab.wait_for_members().unwrap();
         migrate(&lab, blocks.pid(), "n3");
         migrate(&lab, blocks.pid(), "home");
-        wait_for_blocks("large blocks at home");
+        wait_for_blocks("progress at home");
         lab.node(1).write_file("/tmp/stop", b"").unwrap();
         let finished = blocks.finish(PATIENCE).unwrap();
         assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.errors));
@@ -128,7 +128,7 @@ pub(crate) fn a_narrow_line(ground: Ground) {
     }
 }
 
-/// Writes and reads blocks that do not fit into one datagram of any path, and says so after each.
+/// Starts a program that writes and reads blocks larger than any datagram, and prints a dot after each.
 fn start_blocks(lab: &Lab) -> Running {
     let _ = lab.node(1).run(&["rm", "-f", "/tmp/stop"]).unwrap();
     let blocks = Program::new("python3").args(&["-c", BLOCKS]).user(User::Worker);
@@ -151,11 +151,12 @@ fn set_mtu(node: &LabNode, bytes: u32) {
     node.run(&["ip", "link", "set", "eth0", "mtu", &bytes.to_string()]).unwrap();
 }
 
-/// What is late, out of order, double or damaged at one node, until it is ended.
+/// A program that delays, reorders, duplicates and corrupts one node's datagrams until it is stopped.
 struct Shim(Running);
 
 impl Shim {
-    /// Milliseconds of delay at most, and percents of datagrams: at once, double, damaged.
+    /// Starts the shim with the maximum delay in milliseconds and the percentages of undelayed, duplicated and
+    /// corrupted datagrams.
     fn begin(node: &LabNode, [delay_ms, at_once, double, damaged]: [&str; 4]) -> Shim {
         let address = node.network_address();
         let args = ["-c", SHIM, "eth0", &address, delay_ms, at_once, double, damaged];
@@ -167,7 +168,7 @@ impl Shim {
         Shim(running)
     }
 
-    /// What it has done.
+    /// Stops the shim and returns its packet counters.
     fn end(self) -> String {
         let finished = self.0.finish(PATIENCE).unwrap();
         assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.errors));
@@ -175,7 +176,7 @@ impl Shim {
     }
 }
 
-/// Of all that `n1` and `n2` send, until it is dropped.
+/// A bandwidth limit on everything that `n1` and `n2` send, removed on drop.
 struct Slow<'a>(&'a Lab);
 
 impl Slow<'_> {
@@ -191,7 +192,7 @@ impl Slow<'_> {
 impl Drop for Slow<'_> {
     fn drop(&mut self) {
         for node in &self.0.nodes()[..2] {
-            // A node that is gone has no line any more.
+            // Ignore errors: the node may be gone.
             let _ = node.run(&["tc", "qdisc", "del", "dev", "eth0", "root"]);
         }
     }
@@ -199,7 +200,7 @@ impl Drop for Slow<'_> {
 
 const SHIM: &str = include_str!("../../programs/shim.py");
 
-/// What a program that is not moved may stand still for.
+/// Longest allowed freeze of a program whose migration is abandoned.
 const STANDSTILL_MAX: Duration = Duration::from_secs(3);
 
 const BLOCKED: Duration = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! Wardens that are killed while a family is away: the job ends at once, with a reason, and has seen nothing that is not.
+//! Wardens are killed while a family is away. The job exits promptly with a reason, and never sees wrong data.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use cluster_tests::support::{Chance, PATIENCE, migrate, nobody_is_away, times, w
 
 use super::case::{Ledger, cluster};
 
-/// The body dies with its warden before it can see a page or an answer that is not its own.
+/// The body dies with its warden before it can see a wrong page or system call result.
 pub(crate) fn a_guest_warden(ground: Ground) {
     let lab = cluster(ground, 3);
     let mut chance = Chance::new();
@@ -18,22 +18,22 @@ pub(crate) fn a_guest_warden(ground: Ground) {
         thread::sleep(LONGEST_WAIT.mul_f64(chance.part()));
         let killed = Instant::now();
         let wardens = lab.node(2).guest_wardens();
-        // The family's init is killed by the end of its parent.
+        // The family's init is killed when its parent dies.
         kill(wardens.into_iter().min().unwrap());
         let finished = running.finish(PATIENCE).unwrap();
         let took = killed.elapsed();
         assert_eq!(finished.code, JOB_LOST, "{}", lab.node(1).logs());
-        assert!(took < TOLD_MAX, "the job ended only {took:?} after its body");
+        assert!(took < TOLD_MAX, "the job took {took:?} to exit after its body was killed");
         let text = finished.text() + &String::from_utf8_lossy(&finished.errors);
-        assert!(!text.contains("wrong") && !text.contains("Error"), "it has seen what is not: {text}");
-        wait_for("the end of the body", || nobody_is_away(&lab));
+        assert!(!text.contains("wrong") && !text.contains("Error"), "the program saw wrong data: {text}");
+        wait_for("the body to exit", || nobody_is_away(&lab));
     }
     let events = lab.node(1).homing(&["events"]).unwrap().text();
-    assert!(events.contains("was killed") && events.contains("75"), "the reason is told: {events}");
+    assert!(events.contains("was killed") && events.contains("75"), "the event log should give the reason: {events}");
     another_one(&lab);
 }
 
-/// The deputy dies with it, and the body is ended.
+/// The deputy dies with the home warden, and the body is then killed.
 pub(crate) fn a_home_warden(ground: Ground) {
     let lab = cluster(ground, 3);
     for _ in 0..times(3, 50) {
@@ -44,20 +44,20 @@ pub(crate) fn a_home_warden(ground: Ground) {
         kill(lab.node(1).home_wardens().into_iter().min().unwrap());
         let finished = running.finish(PATIENCE).unwrap();
         assert_eq!(finished.code, KILLED, "{}", lab.node(1).logs());
-        wait_for("the end of the body", || nobody_is_away(&lab));
-        println!("nothing was left {:.1?} after the home warden's death", killed.elapsed());
+        wait_for("the body to exit", || nobody_is_away(&lab));
+        println!("the guest was cleaned up {:.1?} after the home warden was killed", killed.elapsed());
     }
     another_one(&lab);
 }
 
-/// Compares every byte of its memory with what it must be.
+/// Starts a program that checks every byte of its memory against the expected value.
 fn memhash(lab: &Lab) -> Running {
     lab.node(1).install(&programs().unwrap().join("memhash"), "/tmp/memhash").unwrap();
     let memhash = Program::new("/tmp/memhash").args(&["8", "1000000"]).user(User::Worker);
     lab.node(1).exec(&memhash).unwrap()
 }
 
-/// Makes calls without end, and looks at each answer.
+/// Starts a program that makes system calls in a loop and checks each result.
 fn caller(lab: &Lab) -> Running {
     let caller = Program::new("python3").args(&["-c", CALLER]).user(User::Worker);
     let running = lab.node(1).exec(&caller).unwrap();
@@ -65,7 +65,7 @@ fn caller(lab: &Lab) -> Running {
     running
 }
 
-/// What comes after it is as before.
+/// Asserts that a new program can still migrate and run correctly.
 fn another_one(lab: &Lab) {
     let ledger = Ledger::start(lab);
     migrate(lab, ledger.pid(), "n2");
@@ -83,13 +83,13 @@ while True:
     os.close(3)
 "#;
 
-/// Exit code of a job whose body is gone.
+/// Exit code of a job whose body was lost.
 const JOB_LOST: i32 = 75;
 
-/// As a shell says it: 128 and SIGKILL.
+/// Exit status that a shell reports for SIGKILL: 128 + 9.
 const KILLED: i32 = 137;
 
 const LONGEST_WAIT: Duration = Duration::from_millis(80);
 
-/// Five times the goal.
+/// Time allowed for the job to exit after the kill: five times the target.
 const TOLD_MAX: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! What happens to the servers that agree, and to who belongs to the cluster. Programs and moves need none of it.
+//! Faults of Raft servers and of cluster membership. Running programs and migrations depend on neither.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -9,10 +9,11 @@ use cluster_tests::support::{migrate, times, try_to_migrate, wait_for};
 use super::case::{Ledger, cluster_with};
 use super::machines::another_one;
 
-/// Of three servers: another one leads soon, and who is away or on his way does not notice.
+/// Kills the leader of three Raft servers. A new leader is elected quickly, and programs that are away or migrating are
+/// unaffected.
 pub(crate) fn the_leader(ground: Ground) {
     let lab = cluster_with(ground, 3, |lab| lab.start_cluster_with(3).unwrap());
-    wait_for("three votes", || voters(lab.node(1)) == 3);
+    wait_for("three voters", || voters(lab.node(1)) == 3);
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n2");
     for _ in 0..times(3, 30) {
@@ -21,19 +22,19 @@ pub(crate) fn the_leader(ground: Ground) {
         let killed = Instant::now();
         kill(node.agent_pid().unwrap());
         let mut next = None;
-        wait_for("another leader", || {
+        wait_for("a new leader", || {
             next = leader_but(&lab, &leader);
             next.is_some()
         });
-        println!("{leader} was followed by {} after {:.1?}", next.unwrap(), killed.elapsed());
+        println!("leadership passed from {leader} to {} after {:.1?}", next.unwrap(), killed.elapsed());
         assert!(killed.elapsed() < LED_MAX);
         ledger.wait_for_more();
         if leader != "n1" {
-            // Home's own agent does it, whoever leads.
+            // Home's agent performs migrations, whichever node is the leader.
             let (to, back) = if leader == "n2" { ("n3", "home") } else { ("home", "n2") };
             [to, back].into_iter().for_each(|to| migrate(&lab, ledger.pid(), to));
         }
-        wait_for("the end of the agent", || node.agent_pid().is_none());
+        wait_for("the agent to exit", || node.agent_pid().is_none());
         node.start_agent().unwrap();
         lab.wait_for_members().unwrap();
         let _ = try_to_migrate(&lab, ledger.pid(), "n2");
@@ -41,10 +42,11 @@ pub(crate) fn the_leader(ground: Ground) {
     ledger.ends_well();
 }
 
-/// Two of three servers are gone: nobody joins and nothing new is agreed, and programs, moves and kills go on.
+/// With two of three Raft servers down, no node can join and nothing is committed, but programs, migrations and kills
+/// still work.
 pub(crate) fn no_majority(ground: Ground) {
     let lab = cluster_with(ground, 4, |lab| lab.start_cluster_with(3).unwrap());
-    wait_for("three votes", || voters(lab.node(1)) == 3);
+    wait_for("three voters", || voters(lab.node(1)) == 3);
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n4");
     for _ in 0..times(1, 20) {
@@ -64,17 +66,17 @@ pub(crate) fn no_majority(ground: Ground) {
         as_root(lab.node(1), &format!("kill {}", sleeper.pid()));
         assert_eq!(sleeper.finish(KILLED_MAX).unwrap().code, TERMINATED);
         for number in [2, 3] {
-            wait_for("the end of the agent", || lab.node(number).agent_pid().is_none());
+            wait_for("the agent to exit", || lab.node(number).agent_pid().is_none());
             lab.node(number).start_agent().unwrap();
         }
         lab.wait_for_members().unwrap();
-        wait_for("agreement", || lab.node(1).homing(&["token", "create"]).unwrap().code == 0);
+        wait_for("the quorum to be restored", || lab.node(1).homing(&["token", "create"]).unwrap().code == 0);
     }
     ledger.ends_well();
 }
 
-/// Home's disks are full: what needs them is refused and says so, nothing that runs notices, and all is well again when
-/// there is room.
+/// While home's disks are full, operations that write to them fail with a clear error and running programs are
+/// unaffected. Everything recovers once space is freed.
 pub(crate) fn a_full_disk(ground: Ground) {
     let lab = cluster_with(ground, 3, |lab| {
         for (path, size) in DISKS {
@@ -90,7 +92,7 @@ pub(crate) fn a_full_disk(ground: Ground) {
             as_root(lab.node(1), &format!("cat /dev/zero >{path}/filler 2>/dev/null; true"));
         }
         let mut reason = String::new();
-        wait_for("the disk to be missed", || {
+        wait_for("a write to the full disk to fail", || {
             let asked = lab.node(1).homing(&["token", "create"]).unwrap();
             reason = String::from_utf8_lossy(&asked.errors).into_owned();
             asked.code != 0
@@ -99,21 +101,21 @@ pub(crate) fn a_full_disk(ground: Ground) {
         let refused = try_to_migrate(&lab, ledger.pid(), "n3").unwrap_err();
         assert!(refused.contains("No space left"), "{refused}");
         ledger.wait_for_more();
-        wait_for("word of it elsewhere", || {
+        wait_for("n2 to log that n1 is out of Raft", || {
             let events = lab.node(2).homing(&["events"]).unwrap().text();
-            events.contains("n1 has no say in what the cluster agrees on")
+            events.contains("n1 has dropped out of Raft consensus")
         });
         for (path, _) in DISKS {
             as_root(lab.node(1), &format!("rm {path}/filler"));
         }
-        wait_for("agreement", || lab.node(1).homing(&["token", "create"]).unwrap().code == 0);
+        wait_for("Raft to commit again", || lab.node(1).homing(&["token", "create"]).unwrap().code == 0);
         migrate(&lab, ledger.pid(), "n3");
         migrate(&lab, ledger.pid(), "n2");
     }
     ledger.ends_well();
 }
 
-/// The bodies that it holds count no more: their jobs end within seconds, and say why.
+/// The bodies at a revoked node become invalid. Their jobs exit within seconds and the event log gives the reason.
 pub(crate) fn a_node_that_is_removed(ground: Ground) {
     let count = u8::try_from(times(4, 13)).unwrap();
     let lab = cluster_with(ground, count, |lab| lab.start_cluster().unwrap());
@@ -125,20 +127,20 @@ pub(crate) fn a_node_that_is_removed(ground: Ground) {
         let removed = Instant::now();
         let refused = lab.node(1).homing(&["node", "revoke", name]).unwrap();
         let why = String::from_utf8_lossy(&refused.errors).into_owned();
-        assert!(refused.code == 6 && why.contains("1 programs of others compute there"), "{why}");
+        assert!(refused.code == 6 && why.contains("1 programs of other nodes run there"), "{why}");
         let done = lab.node(1).homing(&["node", "revoke", "--now", name]).unwrap();
         assert_eq!(done.code, 0, "{}", String::from_utf8_lossy(&done.errors));
         assert_eq!(running.finish(REMOVED_MAX).unwrap().code, JOB_LOST);
-        println!("the job ended {:.1?} after {name} was removed", removed.elapsed());
+        println!("the job exited {:.1?} after {name} was revoked", removed.elapsed());
         let written = || lab.node(1).read_file("/tmp/effects").unwrap().len();
         let before = written();
         thread::sleep(LOOK);
-        assert_eq!(written(), before, "a body that does not count writes on");
-        wait_for("the reason", || {
+        assert_eq!(written(), before, "a body at a revoked node is still writing");
+        wait_for("the loss in the event log", || {
             lab.node(1).homing(&["events"]).unwrap().text().contains(&format!("lost with {name} after "))
         });
-        wait_for("the end of the body", || lab.node(number).bodies().unwrap().is_empty());
-        assert_eq!(lab.node(1).homing(&["move", "1", name]).unwrap().code, 3, "{name} is still known");
+        wait_for("the body to exit", || lab.node(number).bodies().unwrap().is_empty());
+        assert_eq!(lab.node(1).homing(&["move", "1", name]).unwrap().code, 3, "{name} is still a member");
     }
     another_one(&lab);
 }
@@ -149,7 +151,7 @@ pub(crate) fn as_root(node: &LabNode, script: &str) {
     assert_eq!(done.code, 0, "{script}: {}", String::from_utf8_lossy(&done.errors));
 }
 
-/// What `homing raft status` says at a node.
+/// Returns the output of `homing raft status` at a node.
 fn status(node: &LabNode) -> serde_json::Value {
     let asked = node.homing(&["raft", "status", "--json"]).unwrap();
     serde_json::from_slice(&asked.output).unwrap_or_default()
@@ -159,12 +161,12 @@ fn voters(node: &LabNode) -> usize {
     status(node)["raft"]["status"]["conf"]["voters"].as_array().map_or(0, Vec::len)
 }
 
-/// The name of the node that leads.
+/// Returns the name of the Raft leader.
 fn leader(lab: &Lab) -> Option<String> {
     leader_but(lab, "")
 }
 
-/// The same as those say who are not this one.
+/// Returns the leader according to the nodes other than `excluded`, unless they still name `excluded`.
 fn leader_but(lab: &Lab, gone: &str) -> Option<String> {
     lab.nodes().iter().filter(|node| node.name() != gone).find_map(|node| {
         let raft = &status(node)["raft"];
@@ -174,17 +176,17 @@ fn leader_but(lab: &Lab, gone: &str) -> Option<String> {
     })
 }
 
-/// Where home keeps what must last, and what lasts until it restarts.
+/// Paths and sizes of home's persistent state directory and its runtime directory.
 const DISKS: [(&str, &str); 2] = [("/var/lib/homing", "8m"), ("/run/homing", "2m")];
 
-/// Two seconds are the goal.
+/// Time allowed for a new leader to be elected; the target is two seconds.
 const LED_MAX: Duration = Duration::from_secs(10);
 
-/// Five seconds are the goal.
+/// Time allowed for a job to exit after its guest is revoked; the target is five seconds.
 const REMOVED_MAX: Duration = Duration::from_secs(25);
 const KILLED_MAX: Duration = Duration::from_secs(20);
 const LOOK: Duration = Duration::from_millis(500);
 const JOB_LOST: i32 = 75;
 
-/// Exit code of what SIGTERM has ended.
+/// Exit status that a shell reports for SIGTERM.
 const TERMINATED: i32 = 128 + 15;

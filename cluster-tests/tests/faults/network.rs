@@ -1,4 +1,4 @@
-//! Links that lose what is sent on them: for a while, in one direction, now and then.
+//! Links that drop datagrams: temporarily, in one direction, or at random.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use cluster_tests::support::{PATIENCE, is_full, migrate, restart, times, try_to_
 
 use super::case::{Ledger, cluster};
 
-/// The family waits in its next call, and goes on.
+/// During an outage the family blocks in its next system call, and continues afterwards.
 pub(crate) fn a_cut_link(ground: Ground) {
     let lab = cluster(ground, 3);
     let cuts: &[u64] = if is_full() { &[1, 1, 1, 3, 10, 40, 100] } else { &[1, 3] };
@@ -19,24 +19,24 @@ pub(crate) fn a_cut_link(ground: Ground) {
         let cut = Instant::now();
         let before = settled(&ledger);
         while cut.elapsed() < Duration::from_secs(*seconds) {
-            assert_eq!(ledger.written(), before, "it writes at home, which it cannot reach");
+            assert_eq!(ledger.written(), before, "the program wrote at home although the link is down");
             thread::sleep(Duration::from_millis(20));
         }
         drop(fault);
         let healed = Instant::now();
-        wait_for("a record after the cut", || ledger.written() > before);
-        println!("cut for {seconds} s: the first record came {:.0?} after its end", healed.elapsed());
+        wait_for("a record after the outage", || ledger.written() > before);
+        println!("outage of {seconds} s: the first record arrived {:.0?} after it ended", healed.elapsed());
         lab.wait_for_members().unwrap();
         migrate(&lab, ledger.pid(), "home");
     }
     ledger.ends_well();
 }
 
-/// Home gives the job up when its lease is over; the body computes no longer than for most of it.
+/// Home declares the job lost when its lease expires; the body is frozen shortly before that.
 pub(crate) fn a_cut_longer_than_the_lease(ground: Ground) {
     let lab = cluster(ground, 3);
     restart(&lab, 1..=1, &["--lease", "20"], &[]);
-    // It comes back in time: nothing has happened, but for a stop.
+    // The link returns before the lease expires: the body is only frozen for a while.
     let spin =
         Program::new("sh").args(&["-c", "trap 'echo heard' USR1; while :; do :; done"]).user(User::Worker);
     let spinner = lab.node(1).exec(&spin).unwrap();
@@ -50,27 +50,27 @@ pub(crate) fn a_cut_longer_than_the_lease(ground: Ground) {
     assert!(works());
     let fault = Fault::begin(lab.node(2), "drop", Direction::Both);
     let cut = Instant::now();
-    wait_for("a body that stands still", || !works() && !works());
+    wait_for("the body to freeze", || !works() && !works());
     let stood = cut.elapsed();
-    println!("the body was seen to stand still {stood:.1?} after the cut");
-    assert!(stood >= Duration::from_secs(14), "it was stopped too early");
+    println!("the body was frozen {stood:.1?} after the link was cut");
+    assert!(stood >= Duration::from_secs(14), "the body was frozen too early");
     drop(fault);
-    wait_for("a body that goes on", works);
+    wait_for("the body to resume", works);
     let told = Program::new("kill").args(&["-USR1", &spinner.pid().to_string()]).user(User::Root);
     assert_eq!(lab.node(1).exec(&told).unwrap().finish(PATIENCE).unwrap().code, 0);
     spinner.wait_for_output(PATIENCE, |output| output == b"heard\n").unwrap();
 
-    // It does not.
+    // The link stays down beyond the lease.
     let fault = Fault::begin(lab.node(2), "drop", Direction::Both);
     let cut = Instant::now();
     let finished = spinner.finish(PATIENCE).unwrap();
-    println!("the job ended {:.1?} after the cut", cut.elapsed());
+    println!("the job exited {:.1?} after the link was cut", cut.elapsed());
     assert_eq!(finished.code, JOB_LOST, "{}", lab.node(1).logs());
-    assert!(cut.elapsed() >= Duration::from_secs(16), "it was given up too early");
-    wait_for("the end of the body", || lab.node(2).bodies().unwrap().is_empty());
-    println!("nothing was left {:.1?} after the cut", cut.elapsed());
+    assert!(cut.elapsed() >= Duration::from_secs(16), "the job was declared lost too early");
+    wait_for("the body to exit", || lab.node(2).bodies().unwrap().is_empty());
+    println!("the guest was cleaned up {:.1?} after the link was cut", cut.elapsed());
     let is_told = |events: &str| events.contains("no sign of life from n2 for 20 s") && events.contains("75");
-    wait_for("the reason", || is_told(&lab.node(1).homing(&["events"]).unwrap().text()));
+    wait_for("the loss in the event log", || is_told(&lab.node(1).homing(&["events"]).unwrap().text()));
     drop(fault);
     lab.wait_for_members().unwrap();
     let ledger = Ledger::start(&lab);
@@ -87,7 +87,7 @@ pub(crate) fn a_link_cut_in_one_direction(ground: Ground) {
         let fault = Fault::begin(lab.node(2), "drop", direction);
         let before = settled(&ledger);
         thread::sleep(Duration::from_secs(2));
-        assert_eq!(ledger.written(), before, "it goes on although it hears nothing");
+        assert_eq!(ledger.written(), before, "the program made progress although the link is down in one direction");
         drop(fault);
         ledger.wait_for_more();
         migrate(&lab, ledger.pid(), "home");
@@ -95,8 +95,8 @@ pub(crate) fn a_link_cut_in_one_direction(ground: Ground) {
     ledger.ends_well();
 }
 
-/// Home sees both. The family cannot go from one to the other; it goes on, and goes there when they meet again. The two
-/// hear from home that the other one lives.
+/// Two guests can reach home but not each other. A migration between them fails without harm, and succeeds once the
+/// partition heals. Each learns from home that the other is alive.
 pub(crate) fn two_guests_cut_off(ground: Ground) {
     let lab = cluster(ground, 3);
     let third = lab.node(3).address();
@@ -108,7 +108,7 @@ pub(crate) fn two_guests_cut_off(ground: Ground) {
         let began = Instant::now();
         let refused = try_to_migrate(&lab, ledger.pid(), "n3").unwrap_err();
         println!("after {:.1?}: {}", began.elapsed(), refused.trim());
-        assert!(refused.contains("goes on at n2"), "{refused}");
+        assert!(refused.contains("continues at n2"), "{refused}");
         ledger.wait_for_more();
         drop(fault);
         lab.wait_for_members().unwrap();
@@ -119,14 +119,14 @@ pub(crate) fn two_guests_cut_off(ground: Ground) {
 
     let fault = Fault::begin(lab.node(2), &rule, Direction::Both);
     let began = Instant::now();
-    wait_for("the word of home", || states(lab.node(2)) == ["ok", "ok", "unreached"]);
-    println!("n2 knows after {:.1?} that n3 lives without it", began.elapsed());
+    wait_for("n2 to list n3 as unreached", || states(lab.node(2)) == ["ok", "ok", "unreached"]);
+    println!("n2 learned after {:.1?} that n3 is alive but unreachable", began.elapsed());
     assert_eq!(states(lab.node(1)), ["ok"; 3]);
     drop(fault);
     lab.wait_for_members().unwrap();
 }
 
-/// What a node says of n1, n2 and n3.
+/// Returns the states of n1, n2 and n3 as seen by `node`.
 fn states(node: &LabNode) -> Vec<String> {
     let listed = node.homing(&["nodes", "--json"]).unwrap().output;
     let listed: serde_json::Value = serde_json::from_slice(&listed).unwrap();
@@ -135,7 +135,7 @@ fn states(node: &LabNode) -> Vec<String> {
     nodes.iter().map(|node| node["state"].as_str().unwrap().to_owned()).collect()
 }
 
-/// It comes and goes all the time, while the family is moved to and fro.
+/// The link goes down and up repeatedly while the family is away.
 pub(crate) fn a_flapping_link(ground: Ground) {
     let lab = cluster(ground, 3);
     let ledger = Ledger::start(&lab);
@@ -149,8 +149,8 @@ pub(crate) fn a_flapping_link(ground: Ground) {
     ledger.ends_well();
 }
 
-/// Also while it is moved. Where hardly one of two questions is answered a move may be given up; the program goes on
-/// then, and a later one succeeds.
+/// Datagrams are dropped at random during migrations. When only about half of the requests get a reply, a migration may
+/// be abandoned; the program then continues and a later attempt succeeds.
 pub(crate) fn lost_datagrams(ground: Ground) {
     let lab = cluster(ground, 3);
     for percent in [1, 10, LOSS_MAX] {
@@ -161,20 +161,20 @@ pub(crate) fn lost_datagrams(ground: Ground) {
         let mut given_up = 0;
         for to in ["n2", "n3", "n2", "home"] {
             while let Err(reason) = try_to_migrate(&lab, ledger.pid(), to) {
-                println!("{percent} % lost: {reason}");
+                println!("{percent} % loss: {reason}");
                 given_up += 1;
-                assert!(percent == LOSS_MAX && given_up < GIVEN_UP_MAX, "{given_up} moves were given up");
+                assert!(percent == LOSS_MAX && given_up < GIVEN_UP_MAX, "{given_up} migrations were abandoned");
                 ledger.wait_for_more();
             }
             ledger.wait_for_more();
         }
-        println!("{percent} % lost: {given_up} moves given up, four made in {:.1?}", started.elapsed());
+        println!("{percent} % loss: {given_up} migrations abandoned, four completed in {:.1?}", started.elapsed());
         drop(fault);
         ledger.ends_well();
     }
 }
 
-/// What was on its way when the link was cut has come.
+/// Waits until the records that were in flight when the link was cut have arrived, and returns the record count.
 fn settled(ledger: &Ledger<'_>) -> usize {
     let mut before = ledger.written();
     loop {
@@ -186,7 +186,7 @@ fn settled(ledger: &Ledger<'_>) -> usize {
     }
 }
 
-/// Of datagrams, as the node sees it.
+/// Direction of datagrams, from the node's point of view.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Direction {
     In,
@@ -194,7 +194,7 @@ pub(crate) enum Direction {
     Both,
 }
 
-/// A rule for all of a node's datagrams, until it is dropped.
+/// An nftables rule for a node's UDP traffic, removed on drop.
 pub(crate) struct Fault<'a>(&'a LabNode);
 
 impl Fault<'_> {
@@ -224,7 +224,7 @@ fn nft(node: &LabNode, rules: &str) {
     assert_eq!(done.code, 0, "nft {rules}: {}", String::from_utf8_lossy(&done.errors));
 }
 
-/// Exit code of a job whose body is gone.
+/// Exit code of a job whose body was lost.
 const JOB_LOST: i32 = 75;
 const LOSS_MAX: u32 = 30;
 const GIVEN_UP_MAX: u32 = 20;

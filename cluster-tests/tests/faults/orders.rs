@@ -1,11 +1,12 @@
-//! Orders that come while another one is being carried out.
+//! Commands that arrive while a migration is in progress.
 
 use cluster_tests::lab::{Ground, Program, User};
 use cluster_tests::support::{PATIENCE, migrate, nobody_is_away, times, wait_for};
 
 use super::case::{Ledger, cluster};
 
-/// Of two moves asked for at once one is made, and the other one is told why not; a kill always wins.
+/// Of two concurrent `move` commands, one succeeds and the other reports why it failed. A kill always wins over a
+/// migration.
 pub(crate) fn orders_that_cross(ground: Ground) {
     let lab = cluster(ground, 3);
     let home = lab.node(1);
@@ -24,7 +25,7 @@ pub(crate) fn orders_that_cross(ground: Ground) {
         assert!(codes.contains(&0), "round {round}: {codes:?}");
         ledger.wait_for_more();
     }
-    println!("{refused} of the orders came too early");
+    println!("{refused} move commands were refused because another was in progress");
     ledger.ends_well();
 
     for round in 0..times(6, 50) {
@@ -37,9 +38,9 @@ pub(crate) fn orders_that_cross(ground: Ground) {
         cluster_tests::lab::kill(sleeper.outer_pid());
         assert_eq!(sleeper.finish(PATIENCE).unwrap().code, KILLED);
         order.finish(PATIENCE).unwrap();
-        wait_for("the end of its body", || nobody_is_away(&lab));
+        wait_for("the body to exit", || nobody_is_away(&lab));
     }
 }
 
-/// As a shell says it: 128 and SIGKILL.
+/// Exit status that a shell reports for SIGKILL: 128 + 9.
 const KILLED: i32 = 137;

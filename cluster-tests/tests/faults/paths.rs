@@ -1,5 +1,5 @@
-//! Wardens that lose each other since an address or a router's mapping has changed, or one of them is not heard: they find
-//! each other again within the lease, and without their agents.
+//! Wardens lose contact because an address or NAT mapping changes, or because traffic is lost in one direction. They
+//! reconnect within the lease, without help from their agents.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use cluster_tests::support::{PATIENCE, migrate, restart, try_to_migrate, wait_fo
 use super::case::{Ledger, cluster_with};
 use super::network::{Direction, Fault};
 
-/// A guest gets another address: its families go on from there, to the next guest and home.
+/// A guest's address changes. Its families keep running and can migrate to another guest or home.
 pub(crate) fn another_address_at_the_guest(ground: Ground) {
     with_each_reach(ground, guest_moves);
 }
@@ -19,7 +19,7 @@ fn guest_moves(lab: &Lab) {
     let ledger = away(lab);
     let address = Address::change(lab.node(2), 99);
     ledger.wait_for_more();
-    // No agent is needed there for the family to leave.
+    // The family can leave although the guest's agent is unreachable.
     migrate(lab, ledger.pid(), "n3");
     ledger.wait_for_more();
     drop(address);
@@ -32,7 +32,7 @@ fn guest_moves(lab: &Lab) {
     ledger.ends_well();
 }
 
-/// Home does: its families come back to it.
+/// Home's address changes. Its families can still come home.
 pub(crate) fn another_address_at_home(ground: Ground) {
     with_each_reach(ground, home_moves);
 }
@@ -48,7 +48,8 @@ fn home_moves(lab: &Lab) {
     ledger.ends_well();
 }
 
-/// Home and guest do at the same moment: a third node is where it was, and both tell it where they are.
+/// Home and guest change their addresses at the same time. Both report their new address to a third node, whose address
+/// is unchanged.
 pub(crate) fn other_addresses_at_both_ends(ground: Ground) {
     let lab = cluster_with(ground, 3, |lab| lab.start_anywhere().unwrap());
     let ledger = away(&lab);
@@ -60,7 +61,7 @@ pub(crate) fn other_addresses_at_both_ends(ground: Ground) {
     ledger.ends_well();
 }
 
-/// Nobody can dial home's wardens, and the router in front of them forgets whom they talk to.
+/// Home's wardens are behind a NAT router that accepts no incoming connections and loses its mappings.
 pub(crate) fn a_router_before_home(ground: Ground) {
     let lab = with_a_lease(ground);
     let router = Router::begin(lab.node(1), 40_000);
@@ -76,8 +77,8 @@ pub(crate) fn a_router_before_home(ground: Ground) {
     ledger.ends_well();
 }
 
-/// What one side sends arrives, and it hears nothing. For half a lease that ends no program, and a move says at once why it
-/// must wait; when the body has ended home does not wait for it.
+/// The wardens' traffic is lost in one direction. Half a lease of that terminates no program, and `move` promptly
+/// reports why it cannot proceed. Once the lease has expired, home does not keep waiting for the body.
 pub(crate) fn a_guest_that_hears_nothing(ground: Ground) {
     let lab = with_a_lease(ground);
     let ledger = away(&lab);
@@ -85,8 +86,8 @@ pub(crate) fn a_guest_that_hears_nothing(ground: Ground) {
         let fault = Fault::begin(lab.node(2), WARDENS, direction);
         let began = Instant::now();
         let refused = try_to_migrate(&lab, ledger.pid(), "home").unwrap_err();
-        println!("{:.1?} after the cut: {}", began.elapsed(), refused.trim());
-        assert!(began.elapsed() < LEASE / 4 * 3, "it was told after {:?}", began.elapsed());
+        println!("{:.1?} after the link was cut: {}", began.elapsed(), refused.trim());
+        assert!(began.elapsed() < LEASE / 4 * 3, "the move took {:?} to fail", began.elapsed());
         assert!(
             refused.contains("code 6") && refused.contains("its warden at n2 has not answered"),
             "{refused}"
@@ -102,14 +103,14 @@ pub(crate) fn a_guest_that_hears_nothing(ground: Ground) {
     let fault = Fault::begin(lab.node(2), WARDENS, Direction::In);
     let began = Instant::now();
     assert_eq!(lost.finish(PATIENCE).unwrap().code, JOB_LOST);
-    println!("the program ended {:.1?} after its guest heard nothing any more", began.elapsed());
+    println!("the program exited {:.1?} after its guest stopped receiving", began.elapsed());
     assert!(began.elapsed() < LEASE * 3 / 2, "home waited for {:?}", began.elapsed());
-    wait_for("the end of the body", || lab.node(2).bodies().unwrap().is_empty());
+    wait_for("the body to exit", || lab.node(2).bodies().unwrap().is_empty());
     drop(fault);
     ledger.ends_well();
 }
 
-/// Once where each agent was told its address, and once where none was.
+/// Runs `case` twice: with an explicit listen address for each agent, and without one.
 fn with_each_reach(ground: Ground, case: fn(&Lab)) {
     for start in [Lab::start_cluster, Lab::start_anywhere] {
         let lab = cluster_with(ground, 3, |lab| start(lab).unwrap());
@@ -131,7 +132,7 @@ fn away(lab: &Lab) -> Ledger<'_> {
     ledger
 }
 
-/// Another address of a node, until it is dropped.
+/// A temporary change of a node's address, undone on drop.
 struct Address<'a> {
     node: &'a LabNode,
     former: String,
@@ -150,7 +151,7 @@ impl Address<'_> {
     }
 
     fn replace(&self, from: &str, to: &str) {
-        // The first address of a network takes the others with it.
+        // Delete first, because deleting a subnet's primary address also deletes its secondary addresses.
         self.node.run(&["ip", "address", "del", from, "dev", "eth0"]).unwrap();
         self.node.run(&["ip", "address", "add", to, "dev", "eth0"]).unwrap();
     }
@@ -162,7 +163,7 @@ impl Drop for Address<'_> {
     }
 }
 
-/// A router between a node's wardens and the others, until it is dropped: only who was spoken to is let in.
+/// An emulated NAT router in front of a node's wardens, removed on drop. It admits only replies to outgoing traffic.
 struct Router<'a>(&'a LabNode);
 
 impl Router<'_> {
@@ -172,7 +173,7 @@ impl Router<'_> {
         router
     }
 
-    /// What it has mapped where; from now on it uses other ports.
+    /// Flushes the NAT mappings and maps to a new range of UDP ports from now on.
     fn forget(&self, first_port: u16) {
         self.map_to(first_port);
         self.0.run(&["python3", "-c", FORGET]).unwrap();
@@ -200,12 +201,12 @@ impl Router<'_> {
 
 impl Drop for Router<'_> {
     fn drop(&mut self) {
-        // A node that is gone has no router any more.
+        // Ignore errors: the node may be gone.
         let _ = self.0.run(&["nft", "delete table ip router"]);
     }
 }
 
-/// Deletes all that the kernel knows of connections there (`IPCTNL_MSG_CT_DELETE` of linux/netfilter/nfnetlink_conntrack.h).
+/// A script that flushes the conntrack table (`IPCTNL_MSG_CT_DELETE` of linux/netfilter/nfnetlink_conntrack.h).
 const FORGET: &str = r#"
 import socket, struct
 kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 12)
@@ -213,13 +214,13 @@ kernel.send(struct.pack("=IHHIIBBH", 20, 0x102, 5, 1, 0, 0, 0, 0))
 assert struct.unpack("=i", kernel.recv(4096)[16:20]) == (0,)
 "#;
 
-/// Of the datagrams of wardens, whichever way they go.
+/// An nftables rule that drops the wardens' datagrams in either direction.
 const WARDENS: &str = "udp sport 7750-8749 udp dport 7750-8749 drop";
 
-/// What was sent from the former address has come by then.
+/// Time for datagrams sent from the old address to arrive.
 const ON_THE_WAY: Duration = Duration::from_millis(100);
 
 const LEASE: Duration = Duration::from_secs(8);
 
-/// Exit code of a job whose body is gone.
+/// Exit code of a job whose body was lost.
 const JOB_LOST: i32 = 75;

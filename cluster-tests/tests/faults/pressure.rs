@@ -1,4 +1,4 @@
-//! Nodes that have too little of something: memory, descriptors, processes, processor time.
+//! Nodes that run short of memory, file descriptors, processes or CPU time.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,7 +10,8 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use super::case::{Ledger, cluster};
 use super::machines::another_one;
 
-/// The target runs out of memory while a program comes there: it goes on where it was, and moves when there is enough.
+/// The target runs out of memory during a migration. The program continues where it was, and migrates once there is
+/// enough memory.
 pub(crate) fn a_destination_out_of_memory(ground: Ground) {
     let lab = cluster(ground, 3);
     lab.node(1).install(&programs().unwrap().join("memhash"), "/tmp/memhash").unwrap();
@@ -24,11 +25,11 @@ pub(crate) fn a_destination_out_of_memory(ground: Ground) {
         let refused = try_to_migrate(&lab, memhash.pid(), "n2").unwrap_err();
         println!("{}", refused.trim());
         let before = memhash.output_so_far().len();
-        wait_for("a program that goes on", || memhash.output_so_far().len() > before + 200);
+        wait_for("the program to make progress", || memhash.output_so_far().len() > before + 200);
         assert_eq!(place(&lab, memhash.pid()).unwrap().0, "n1");
         drop(group);
         if lab.node(2).agent_pid().is_none() {
-            // The kernel may have chosen it.
+            // The OOM killer may have chosen the agent.
             lab.node(2).start_agent().unwrap();
             lab.wait_for_members().unwrap();
         }
@@ -41,7 +42,7 @@ pub(crate) fn a_destination_out_of_memory(ground: Ground) {
     another_one(&lab);
 }
 
-/// An agent that can open nothing more, or start nothing more, takes in nothing new; what is there goes on.
+/// An agent that cannot open files or start processes accepts no new programs; those already there keep running.
 pub(crate) fn an_agent_at_its_limits(ground: Ground) {
     let lab = cluster(ground, 3);
     for _ in 0..times(1, 10) {
@@ -64,13 +65,13 @@ pub(crate) fn an_agent_at_its_limits(ground: Ground) {
         refuses(&lab, &spinner, &ledger, "processes");
         drop(group);
 
-        // Memory that is denied ends an agent, which is no more than its death.
+        // A failed allocation aborts the agent, which is as harmless as any other agent death.
         prlimit(pid, Resource::As, Rlimit { current: Some(1), maximum: None }).unwrap();
         thread::sleep(LOOK);
         ledger.wait_for_more();
         prlimit(pid, Resource::As, Rlimit { current: None, maximum: None }).unwrap();
         if lab.node(2).agent_pid().is_none() {
-            println!("without memory the agent has ended");
+            println!("the agent exited when it ran out of memory");
             lab.node(2).start_agent().unwrap();
         }
         lab.wait_for_members().unwrap();
@@ -83,7 +84,7 @@ pub(crate) fn an_agent_at_its_limits(ground: Ground) {
 
 fn refuses(lab: &Lab, spinner: &Running, ledger: &Ledger<'_>, what: &str) {
     let refused = try_to_migrate(lab, spinner.pid(), "n2").unwrap_err();
-    println!("without {what}: {}", refused.trim());
+    println!("out of {what}: {}", refused.trim());
     let (at, state) = place(lab, spinner.pid()).unwrap();
     assert_eq!((at.as_str(), state.as_str()), ("n1", "home"));
     ledger.wait_for_more();
@@ -94,7 +95,7 @@ fn start_spinner(lab: &Lab) -> Running {
     lab.node(1).exec(&spin).unwrap()
 }
 
-/// Agents that hardly get any processor time are late, and nobody takes them for lost within five seconds.
+/// An agent that gets almost no CPU time responds late, but is not declared lost within five seconds.
 pub(crate) fn an_agent_that_starves(ground: Ground) {
     let lab = cluster(ground, 3);
     for number in [2, 1].into_iter().cycle().take(times(1, 10)) {
@@ -105,7 +106,7 @@ pub(crate) fn an_agent_that_starves(ground: Ground) {
         let hungry = Instant::now();
         let mut looks = 0;
         while hungry.elapsed() < HUNGER {
-            // Whoever asks a starved agent waits for it.
+            // Query n3, because a query to the starved agent would block.
             let asked = lab.node(3).homing(&["nodes", "--json"]).unwrap();
             let nodes: serde_json::Value = serde_json::from_slice(&asked.output).unwrap();
             for node in nodes["nodes"].as_array().unwrap() {
@@ -114,26 +115,26 @@ pub(crate) fn an_agent_that_starves(ground: Ground) {
             looks += 1;
             ledger.wait_for_more();
         }
-        println!("{looks} looks: nobody was taken for lost while the agent of n{number} starved");
+        println!("{looks} polls: no node was declared lost while the agent of n{number} was starved");
         drop(group);
         lab.wait_for_members().unwrap();
         ledger.ends_well();
     }
 }
 
-/// As a shell says it: 128 and SIGKILL.
+/// Exit status that a shell reports for SIGKILL: 128 + 9.
 const KILLED: i32 = 137;
 
-/// For an agent's new wardens and what they build, which is less than the program has.
+/// Memory limit for the target's new wardens and bodies; less than the program needs.
 const TARGET_MEMORY_MAX: u64 = 32 << 20;
 
-/// Descriptors, as many systems give them.
+/// File descriptor limit, a common default.
 const FILES: u64 = 1024;
 
-/// Two percent of a processor.
+/// CPU limit of a starved agent: 2 % of one CPU.
 const STARVED_THOUSANDTHS: u32 = 20;
 
 const HUNGER: Duration = Duration::from_secs(6);
 
-/// For what may happen to an agent without memory.
+/// Time for an agent without memory to hit a failed allocation.
 const LOOK: Duration = Duration::from_secs(2);

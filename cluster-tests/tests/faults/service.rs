@@ -1,4 +1,4 @@
-//! An agent that a service manager starts, stops and starts again, while programs are away and jobs run.
+//! A service manager restarts the agent while programs are away and jobs are running.
 
 use std::time::Duration;
 
@@ -8,21 +8,21 @@ use machine::group::KILL_MODE;
 
 use super::case::{Census, cluster};
 
-/// As the unit says that comes with homing.
+/// The manager kills only the agent, as configured in homing's systemd unit.
 pub(crate) fn by_its_unit(ground: Ground) {
     let says = |setting: &str| UNIT.lines().any(|line| line == setting);
     assert!(says("KillMode=process") && says(&format!("Environment={KILL_MODE}=process")), "{UNIT}");
     restarts(ground, KillMode::Process, &[(KILL_MODE, "process")]);
 }
 
-/// As managers do that know nothing of homing.
+/// The manager kills the agent's whole cgroup, as managers do by default.
 pub(crate) fn by_its_whole_group(ground: Ground) {
     restarts(ground, KillMode::ControlGroup, &[]);
 }
 
 fn restarts(ground: Ground, mode: KillMode, env: &[(&str, &str)]) {
     let lab = cluster(ground, 3);
-    // Home, and the guest of two of the programs.
+    // Restart the agents of home and of the guest that runs two of the programs.
     let services: Vec<(&LabNode, Unit)> =
         [1, 2].map(|number| (lab.node(number), Unit::new(mode).unwrap())).into();
     for service @ (node, unit) in &services {
@@ -47,16 +47,16 @@ fn restarts(ground: Ground, mode: KillMode, env: &[(&str, &str)]) {
             submitted.text()
         })
         .collect();
-    wait_for("the jobs", || jobs.iter().all(|job| says(&lab, &["logs", job]) == "begun"));
+    wait_for("the jobs to start", || jobs.iter().all(|job| says(&lab, &["logs", job]) == "begun"));
     home.write_file(MEASURE, b"").unwrap();
-    wait_for("measures of all", || home.run(&["sh", "-c", COUNT_MEASURES]).unwrap().text() == "6");
+    wait_for("all programs to start measuring", || home.run(&["sh", "-c", COUNT_MEASURES]).unwrap().text() == "6");
 
     for service in &services {
         start_again(service, env);
     }
     lab.wait_for_members().unwrap();
     for (program, at) in away.iter().zip(["n2", "n2", "n3"]) {
-        wait_for("its place in the list", || {
+        wait_for("the program to be listed as away", || {
             place(&lab, program.pid()) == Some((at.to_owned(), "away".to_owned()))
         });
     }
@@ -71,16 +71,16 @@ fn restarts(ground: Ground, mode: KillMode, env: &[(&str, &str)]) {
     });
     for (code, text) in ended.chain(jobs.collect::<Vec<_>>()) {
         let longest = text.lines().last().and_then(|line| line.parse().ok()).map(Duration::from_secs_f64);
-        println!("ended with {code}, stood still for at most {longest:.1?}");
+        println!("exit code {code}, longest pause {longest:.1?}");
         assert_eq!(code, 0, "{text}");
         assert!(longest.is_some_and(|longest| longest < PAUSE_MAX), "{text}");
     }
 }
 
-/// What the manager of a service does when it is told to restart it.
+/// Restarts an agent as a service manager would.
 fn start_again((node, unit): &(&LabNode, Unit), env: &[(&str, &str)]) {
     unit.stop(node.agent_pid().unwrap()).unwrap();
-    wait_for("the end of the agent", || node.agent_pid().is_none());
+    wait_for("the agent to exit", || node.agent_pid().is_none());
     node.start_agent_with(&[], env).unwrap();
     unit.take(node.agent_pid().unwrap()).unwrap();
 }
@@ -91,7 +91,7 @@ fn says(lab: &Census, command: &[&str]) -> String {
 
 const UNIT: &str = include_str!("../../../node-agent/homing.service");
 
-/// Says for how long it has stood still at most, since it was told to measure. What it reads is at home.
+/// A script that prints its longest pause since the measure file appeared. The files that it polls are at home.
 const SCRIPT: &str = r#"
 import os, sys, time
 print("begun", flush=True)
@@ -112,5 +112,5 @@ const COUNT_MEASURES: &str = "ls /tmp | grep -c measures-";
 
 const ENOUGH: &str = "/tmp/enough";
 
-/// No program is to notice anything; a busy machine is not always quick.
+/// Longest allowed pause. No program should pause at all, but a busy machine adds delays.
 const PAUSE_MAX: Duration = Duration::from_millis(500);

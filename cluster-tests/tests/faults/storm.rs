@@ -1,4 +1,5 @@
-//! Many programs that move all the time, while agents die and come back: none is lost, none differs from a native run.
+//! Many programs migrate constantly while agents are killed and restarted. No program is lost or differs from a native
+//! run.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -9,7 +10,8 @@ use cluster_tests::support::{
     Chance, PATIENCE, cluster, is_full, nobody_is_away, place, try_to_migrate, wait_for,
 };
 
-/// For a minute, or ten, and on a slow machine for up to a minute more until it was a storm.
+/// Runs for one minute (ten in a full run). A slow machine gets up to a minute more to reach the minimum number of
+/// moves and kills.
 pub(crate) fn programs_and_agents(ground: Ground) {
     let lab = cluster(ground, 3);
     let mut programs: Vec<Running> = (0..PROGRAMS).map(|number| start(&lab, number)).collect();
@@ -26,23 +28,23 @@ pub(crate) fn programs_and_agents(ground: Ground) {
     });
     let Counts { moved, refused, killed } = storm.counts;
     let [moved, refused, killed] = [moved, refused, killed].map(AtomicU64::into_inner);
-    println!("{moved} moves, {refused} that did not come about, {killed} agents killed");
-    assert!(moved >= MOVES_MIN && killed >= KILLS_MIN, "that was no storm, in {:?}", storm.began.elapsed());
+    println!("{moved} migrations succeeded, {refused} failed, {killed} agents killed");
+    assert!(moved >= MOVES_MIN && killed >= KILLS_MIN, "too few migrations or kills in {:?}", storm.began.elapsed());
     lab.wait_for_members().unwrap();
     for (number, program) in programs.iter_mut().enumerate() {
-        assert!(!program.has_ended().unwrap(), "program {number} is lost");
+        assert!(!program.has_ended().unwrap(), "program {number} exited unexpectedly");
     }
-    // After everything that has happened the next move succeeds, for each.
+    // Afterwards every program must still be able to come home.
     for program in &programs {
         let is_home = || place(&lab, program.pid()).is_none_or(|(at, state)| at == "n1" && state == "home");
-        wait_for("a program that comes home", || {
+        wait_for("the program to come home", || {
             is_home() || try_to_migrate(&lab, program.pid(), "home").is_ok()
         });
     }
     lab.node(1).write_file(STOP, b"").unwrap();
     let lines: usize = programs.into_iter().enumerate().map(|(number, program)| end(number, program)).sum();
-    println!("{lines} lines of {PROGRAMS} programs are those of a native run");
-    wait_for("the end of what is left", || {
+    println!("{lines} output lines of {PROGRAMS} programs match a native run");
+    wait_for("all wardens and bodies to exit", || {
         nobody_is_away(&lab) && lab.nodes().iter().all(|node| node.home_wardens().is_empty())
     });
 }
@@ -79,7 +81,7 @@ impl Storm<'_> {
             if moved.code == 0 {
                 self.counts.moved.fetch_add(1, Ordering::Relaxed);
             } else {
-                // It is there already, or on its way, or an agent is not there.
+                // The program is already there or still migrating, or an agent is down.
                 self.counts.refused.fetch_add(1, Ordering::Relaxed);
                 thread::sleep(PAUSE);
             }
@@ -92,14 +94,15 @@ impl Storm<'_> {
             let node = self.lab.node(1 + chance.below(3));
             kill(node.agent_pid().unwrap());
             self.counts.killed.fetch_add(1, Ordering::Relaxed);
-            wait_for("the end of the agent", || node.agent_pid().is_none());
+            wait_for("the agent to exit", || node.agent_pid().is_none());
             thread::sleep(Duration::from_millis(u64::try_from(chance.below(500)).unwrap()));
             node.start_agent().unwrap();
         }
     }
 }
 
-/// One of three kinds: it reckons, says so, and rests, until a file is there.
+/// Starts a program in one of three languages that computes a checksum, prints it and sleeps until the stop file
+/// appears.
 fn start(lab: &Lab, number: usize) -> Running {
     let (interpreter, flag, text) = KINDS[number % KINDS.len()];
     let program = Program::new(interpreter).args(&[flag, text, STOP]).user(User::Worker);
@@ -108,7 +111,7 @@ fn start(lab: &Lab, number: usize) -> Running {
     program
 }
 
-/// It ends as it does when nobody disturbs it; how many lines it has written.
+/// Waits for a program to exit, checks its output, and returns the number of lines.
 fn end(number: usize, program: Running) -> usize {
     let finished = program.finish(PATIENCE).unwrap();
     let (text, errors) = (finished.text(), String::from_utf8_lossy(&finished.errors).into_owned());
@@ -124,7 +127,7 @@ fn end(number: usize, program: Running) -> usize {
     lines.len()
 }
 
-/// All of them reckon the same.
+/// Interpreter, flag and script of each program. All compute the same sequence.
 const KINDS: [(&str, &str, &str); 3] =
     [("python3", "-c", PYTHON), ("perl", "-e", PERL), ("bash", "-c", BASH)];
 
@@ -158,7 +161,7 @@ until (-e $stop) {
 print "end $count\n";
 "#;
 
-/// With a process of its own for each line, and a program for each rest.
+/// The Bash version, which forks for each line and executes `sleep` for each pause.
 const BASH: &str = r#"
 count=0 sum=1
 until [ -e "$0" ]; do
@@ -175,12 +178,12 @@ const MODULUS: u64 = 1_000_003;
 const PROGRAMS: usize = 64;
 const MOVERS: usize = 3;
 
-/// After an order that was refused.
+/// Pause after a refused migration.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What makes it a storm.
+/// Minimum numbers of migrations and agent kills for a meaningful run.
 const MOVES_MIN: u64 = 50;
 const KILLS_MIN: u64 = 5;
 
-/// At home: all programs end when it is there.
+/// File at home whose creation stops all programs.
 const STOP: &str = "/tmp/stop";

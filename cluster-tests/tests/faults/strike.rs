@@ -1,11 +1,11 @@
-//! A move that stands still at a named instant, so that something can be killed just then.
+//! Pauses a migration at a named failpoint, so that an agent or warden can be killed at exactly that step.
 
 use cluster_tests::lab::{Lab, LabNode, Program, User, homing, is_suspended, kill, resume};
 use cluster_tests::support::{PATIENCE, migrate, place, restart, wait_for};
 
 use super::case::Ledger;
 
-/// Who is killed.
+/// The process to kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Victim {
     /// The agent of this node.
@@ -15,44 +15,45 @@ pub(crate) enum Victim {
     GuestWarden(usize),
 }
 
-/// Where the program is after it.
+/// Where the program is expected to be after the kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Where it was to go: nobody who was needed for that has died.
+    /// At the target: no process that the migration needs has died.
     Moved,
-    /// Where it was.
+    /// At the source.
     Stays,
-    /// Nobody was told.
+    /// At the source or the target; the `move` command may get no result.
     Either,
 }
 
-/// What happens.
+/// A migration, the process to kill during it, and the expected outcome.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Strike {
     pub(crate) from: &'static str,
     pub(crate) to: &'static str,
-    /// An instant of the home warden, as `HOMING_FAIL` names it.
+    /// A failpoint of the home warden, as named in `HOMING_FAIL`.
     pub(crate) at: &'static str,
     pub(crate) victim: Victim,
     pub(crate) outcome: Outcome,
 }
 
 impl Strike {
-    /// Of a move from `n2` to `n3`.
+    /// Creates a case for a migration from `n2` to `n3`.
     pub(crate) fn on_hop(at: &'static str, victim: Victim, outcome: Outcome) -> Strike {
         Strike { from: "n2", to: "n3", at, victim, outcome }
     }
 
-    /// Of a move from home to `n2`.
+    /// Creates a case for a migration from home to `n2`.
     pub(crate) fn on_leave(at: &'static str, victim: Victim, outcome: Outcome) -> Strike {
         Strike { from: "home", to: "n2", at, victim, outcome }
     }
 
-    /// Moves the ledger and strikes; it goes on wherever it is then.
+    /// Migrates the ledger, kills the victim at the failpoint, and checks the outcome and that the ledger continues.
     pub(crate) fn make(&self, lab: &Lab, ledger: &Ledger<'_>) {
         let home = lab.node(1);
         ledger.bring_home();
-        // The warden of a program that leaves has its agent's environment; from home to n2 it comes by once before.
+        // The home warden inherits its agent's environment. If the family must first move to n2, the warden passes the
+        // failpoint once before.
         let time = if self.from == "home" { 1 } else { 2 };
         restart(lab, 1..=1, &[], &[("HOMING_FAIL", &format!("home.{}:stop {time}", self.at))]);
         if self.from != "home" {
@@ -62,7 +63,7 @@ impl Strike {
         let order = Program::new(homing().unwrap()).args(&["move", &ledger.pid().to_string(), self.to]);
         let order = home.exec(&order.user(User::Root)).unwrap();
         let stopped = || home.home_wardens().into_iter().find(|warden| is_suspended(*warden));
-        wait_for("a warden that stands still", || stopped().is_some());
+        wait_for("the home warden to stop at the failpoint", || stopped().is_some());
         let warden = stopped().unwrap();
         let victim = match self.victim {
             Victim::Agent(number) => lab.node(number).agent_pid(),
@@ -71,31 +72,31 @@ impl Strike {
                 lab.node(number).guest_wardens().into_iter().filter(|pid| !earlier.contains(pid)).max()
             }
         };
-        kill(victim.unwrap_or_else(|| panic!("{self:?}: nobody is there to be killed")));
+        kill(victim.unwrap_or_else(|| panic!("{self:?}: the victim process does not exist")));
         resume(warden);
         let told = order.finish(PATIENCE).unwrap();
         if let Victim::Agent(number) = self.victim {
-            wait_for("the end of the agent", || lab.node(number).agent_pid().is_none());
+            wait_for("the agent to exit", || lab.node(number).agent_pid().is_none());
             lab.node(number).start_agent().unwrap();
         }
-        // Later wardens are not to stop.
+        // Clear the failpoint for later wardens.
         if self.victim != Victim::Agent(1) {
             restart(lab, 1..=1, &[], &[]);
         }
         lab.wait_for_members().unwrap();
         let [from, to] = [self.from, self.to].map(|name| if name == "home" { "n1" } else { name });
         let mut at = String::new();
-        wait_for("a program that is somewhere", || {
+        wait_for("the program to settle at one node", || {
             let expected = if home.home_wardens().is_empty() { "home" } else { "away" };
             let found = place(lab, ledger.pid()).filter(|(_, state)| state == expected);
             found.map(|(node, _)| at = node).is_some()
         });
         let said = String::from_utf8_lossy(&told.errors).into_owned();
-        println!("{self:?}: code {}, at {at}: {}", told.code, said.trim());
+        println!("{self:?}: exit code {}, program at {at}: {}", told.code, said.trim());
         match self.outcome {
             Outcome::Moved => assert_eq!((at.as_str(), told.code), (to, 0), "{said}"),
-            Outcome::Stays => assert!(at == from && told.code != 0, "it is at {at}: {said}"),
-            Outcome::Either => assert!([from, to].contains(&at.as_str()), "it is at {at}"),
+            Outcome::Stays => assert!(at == from && told.code != 0, "the move should have failed, and the program is at {at}: {said}"),
+            Outcome::Either => assert!([from, to].contains(&at.as_str()), "the program is at unexpected node {at}"),
         }
         ledger.wait_for_more();
     }

@@ -7,42 +7,42 @@ use cluster_tests::support::{cluster, migrate, place, times, wait_for};
 
 use super::case::Ledger;
 
-/// Every agent in turn is ended and comes back as a newer one, which still speaks the older version. The moved program
-/// does not notice, and moves to and from nodes of either version.
+/// Each agent in turn is killed and restarted with a newer protocol version, while still supporting the older one. The
+/// migrated program is unaffected, and migrates to and from nodes of either version.
 pub(crate) fn node_by_node(ground: Ground) {
     let lab = cluster(ground, 3);
     let ledger = Ledger::start(&lab);
     migrate(&lab, ledger.pid(), "n2");
     for round in 0..times(1, 5) {
-        // And back: whoever has upgraded one node may find that it was a mistake.
+        // Odd rounds downgrade, since an operator may have to roll back an upgrade.
         let newest = if round % 2 == 0 { NEWER } else { OLDER };
         for number in [3, 1, 2] {
             let node = lab.node(number);
             kill(node.agent_pid().unwrap());
             let alone = ledger.longest_gap(LOOK);
-            assert!(alone < GAP_MAX, "the program stood still for {alone:?}");
-            wait_for("the end of the agent", || node.agent_pid().is_none());
+            assert!(alone < GAP_MAX, "the program stalled for {alone:?}");
+            wait_for("the agent to exit", || node.agent_pid().is_none());
             node.start_agent_with(&["--speak-version", newest], &[]).unwrap();
             lab.wait_for_members().unwrap();
-            wait_for("its place in the list", || {
+            wait_for("the program to be listed as away at n2", || {
                 place(&lab, ledger.pid()) == Some(("n2".to_owned(), "away".to_owned()))
             });
             for to in ["n3", "n2"] {
                 migrate(&lab, ledger.pid(), to);
                 ledger.wait_for_more();
             }
-            println!("n{number} speaks {newest}: longest time without a record {alone:.1?}");
+            println!("n{number} runs protocol version {newest}: longest gap between records {alone:.1?}");
         }
     }
     ledger.ends_well();
 }
 
-/// What this build speaks, and what one would whose newest version is the next.
+/// The protocol version of this build, and that of a simulated next release.
 const OLDER: &str = "1";
 const NEWER: &str = "2";
 
-/// For what a program does meanwhile.
+/// How long the program is observed while an agent is down.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// The program is not to notice anything; a busy machine is not always quick.
+/// Longest allowed pause. The program should not pause at all, but a busy machine adds delays.
 const GAP_MAX: Duration = Duration::from_millis(500);

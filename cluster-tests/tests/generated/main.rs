@@ -1,8 +1,8 @@
-//! Programs that nobody has written, each from its seed, do the same away, and while they are moved, as they do natively: each
-//! call returns the same, changes the same memory and leaves the same files.
+//! Programs generated from seeds must behave the same away, and during migration, as natively: each system call returns
+//! the same result, changes the same memory and leaves the same files.
 //!
-//! They run natively three times first; what differs between these runs is not compared. `HOMING_SEED=7` begins with
-//! program 7, and `HOMING_PROGRAMS=1` plays no other.
+//! The programs first run natively three times, and whatever differs between those runs is not compared.
+//! `HOMING_SEED=7` starts with program 7, and `HOMING_PROGRAMS=1` runs only that one.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod runs;
@@ -19,7 +19,7 @@ use cluster_tests::support::{cluster, times};
 use runs::{Runs, Travel};
 
 fn main() -> ExitCode {
-    Tests::new().on(Ground::Namespaces, "programs_from_seeds_do_as_natively", compare).run()
+    Tests::new().on(Ground::Namespaces, "generated_programs_match_their_native_runs", compare).run()
 }
 
 fn compare(ground: Ground) {
@@ -36,7 +36,7 @@ fn compare(ground: Ground) {
         }
         assert!(
             native.len() >= batch.len() * LINES_MIN,
-            "{} lines of {} programs",
+            "only {} comparable lines from {} programs",
             native.len(),
             batch.len()
         );
@@ -50,27 +50,27 @@ fn compare(ground: Ground) {
         }
         calls += native.len();
         println!(
-            "programs {first} to {}: {calls} calls, {moves} moves, {returns} came home by themselves, {deviations} deviations",
+            "programs {first} to {}: {calls} calls, {moves} migrations, {returns} came home by themselves, {deviations} deviations",
             batch.end - 1
         );
         if deviations > DEVIATIONS_MAX {
             break;
         }
     }
-    assert_eq!(deviations, 0, "calls that did not do as natively, on {}", machine());
-    // At home they are compared with themselves.
+    assert_eq!(deviations, 0, "system calls differed from the native run on {}", machine());
+    // A program that has come home runs natively, so its comparison proves nothing.
     assert!(returns <= 1 + count / 5, "{returns} of {count} programs came home");
 }
 
 fn tell(travel: Travel, deviation: &Deviation) {
     println!("{travel:?}, {deviation}");
     println!(
-        "  again     {FIRST_SWITCH}={} {COUNT_SWITCH}=1 cargo nextest run --workspace --test generated --no-capture",
+        "  reproduce {FIRST_SWITCH}={} {COUNT_SWITCH}=1 cargo nextest run --workspace --test generated --no-capture",
         deviation.seed
     );
 }
 
-/// The kernel and the CPU, on which deviations can depend.
+/// Describes the kernel and the CPU, on which deviations can depend.
 fn machine() -> String {
     let read = |path| std::fs::read_to_string(path).unwrap();
     let cpus = read("/proc/cpuinfo");
@@ -82,20 +82,20 @@ fn number(switch: &str) -> Option<usize> {
     env::var(switch).ok().map(|text| text.parse().unwrap())
 }
 
-/// Environment variables: the first program, and how many.
+/// Environment variables that select the first seed and the number of programs.
 const FIRST_SWITCH: &str = "HOMING_SEED";
 const COUNT_SWITCH: &str = "HOMING_PROGRAMS";
 
 const SHORT_COUNT: usize = 100;
 const FULL_COUNT: usize = 10_400;
 
-/// Programs that one process plays, one after the other.
+/// Number of programs that one process runs in sequence.
 const BATCH: usize = 100;
 
 const NATIVE_RUNS: usize = 3;
 
-/// What each program notes at least, on average.
+/// Minimum average number of comparable log lines per program.
 const LINES_MIN: usize = 50;
 
-/// So many tell enough.
+/// Number of deviations after which the test stops.
 const DEVIATIONS_MAX: usize = 50;

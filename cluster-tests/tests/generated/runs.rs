@@ -1,4 +1,4 @@
-//! One run of some programs: at home, away, or on the way all the time.
+//! Runs a batch of generated programs at home, at a guest, or under constant migration.
 
 use std::io::Write;
 use std::ops::Range;
@@ -13,27 +13,27 @@ use tempfile::TempDir;
 
 use super::seldom::SELDOM;
 
-/// Where programs are while they are played.
+/// Where the programs are while they run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Travel {
-    /// At home, as if there were no homing.
+    /// At home, without any involvement of homing.
     None,
     /// At one guest.
     Away,
-    /// Here and there, and moved again after a moment.
+    /// Migrated from node to node, with short stays.
     AllTheTime,
 }
 
-/// What came of a run.
+/// The result of running one batch.
 pub(crate) struct Played {
-    /// What the programs noted.
+    /// The log that the programs wrote.
     pub(crate) record: Record,
     pub(crate) moves: usize,
-    /// How often the next program had to wait at home.
+    /// Number of times that the process came home by itself, so that the next program had to wait to be sent away.
     pub(crate) returns: usize,
 }
 
-/// A lab where programs are played.
+/// Runs generated programs in a lab.
 pub(crate) struct Runs<'l> {
     lab: &'l Lab,
     chance: Chance,
@@ -46,7 +46,7 @@ impl Runs<'_> {
         Runs { lab, chance: Chance::new() }
     }
 
-    /// Plays the programs of these seeds.
+    /// Runs the programs with the given seeds.
     pub(crate) fn play(&mut self, seeds: &Range<usize>, travel: Travel) -> Played {
         let home = self.lab.node(1);
         let id = User::Worker.id().to_string();
@@ -70,7 +70,7 @@ impl Runs<'_> {
         writeln!(running.stdin().unwrap(), "{word}").unwrap();
         for to in places.iter().cycle() {
             if travel == Travel::Away {
-                wait_for("a return, or the end", || {
+                wait_for("the process to come home or exit", || {
                     returns(&running.output_so_far()) >= moves && home.end_stays()
                         || running.whole().has_ended()
                 });
@@ -80,7 +80,7 @@ impl Runs<'_> {
             }
             moves += 1;
             if travel == Travel::AllTheTime && *to != "home" {
-                // So that a move meets a program at any point, and not only at its start.
+                // Sleep for a random time, so that migrations hit programs at any point and not only at their start.
                 thread::sleep(STAYS_MAX[times(0, 1)].mul_f64(self.chance.part()));
             }
         }
@@ -95,10 +95,10 @@ impl Runs<'_> {
         }
     }
 
-    /// False if the program has ended. A move is refused while a child of it is stopped, as some are for a moment.
+    /// Migrates the process, and returns false if it has exited. Retries while a child is stopped, as some briefly are.
     fn move_on(&self, running: &mut Running, to: &str) -> bool {
         let mut has_ended = false;
-        wait_for("a move", || {
+        wait_for("a successful migration", || {
             let moved = try_to_migrate(self.lab, running.pid(), to);
             has_ended = running.has_ended().unwrap() || running.whole().has_ended();
             match &moved {
@@ -123,11 +123,12 @@ fn returns(output: &[u8]) -> usize {
 
 const PROGRAM: &str = "/tmp/generated";
 
-/// A few programs long; longer in the long form, whose time would else go into moves.
+/// Maximum stay at a guest in a short and in a full run. A stay spans a few programs; it is longer in a full run so
+/// that migrations do not dominate.
 const STAYS_MAX: [Duration; 2] = [Duration::from_millis(300), Duration::from_millis(1500)];
 
-/// Where they play.
+/// Working directory of the programs.
 const GROUND: &str = "/home/worker/ground";
 
-/// Some seconds where nothing else runs.
+/// Timeout for a batch, which takes a few seconds on an idle machine.
 const RUN_PATIENCE: Duration = Duration::from_secs(300);

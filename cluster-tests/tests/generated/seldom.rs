@@ -1,21 +1,22 @@
-//! What only one program in ten does, since it is likely to bring the program home, where the rest of it shows nothing.
+//! Operations that only one program in ten uses, because they tend to bring it home, where the rest of the program
+//! tests nothing.
 
-/// A call, an odd argument, both as `CALL/ODDITY`, or a scene.
+/// Each entry names a system call, a kind of unusual argument, both as `CALL/ODDITY`, or a scenario.
 pub(crate) const SELDOM: &[&str] = &[
-    // Buffers that can be used in part.
+    // Buffers that are only partly accessible.
     "edge",
     "end",
     "constant",
     "count",
-    // `mremap` of memory that is a file's.
+    // `mremap` of a file mapping.
     "file_mappings",
-    // A message that is longer than a slot.
+    // A message that is longer than a call's buffer slot.
     "sendmmsg",
-    // Commands that may be newer than homing.
+    // Command numbers that homing may not know yet.
     "prctl/number",
     "ioctl/number",
     "fcntl/number",
-    // Clocks of processor time.
+    // CPU-time clocks.
     "timer_create",
     "setitimer",
     "clock_nanosleep",

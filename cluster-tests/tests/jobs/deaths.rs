@@ -1,4 +1,4 @@
-//! Deaths around a job.
+//! Jobs whose agent, parent process, body, home or Raft servers die.
 
 use std::fs;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ pub(crate) fn agents(ground: Ground) {
     let desk = Desk::new(ground, 1);
     let bystander = desk.start_bystander();
     for round in 0..times(2, 20) {
-        // It notes each start, so that a second one would be seen.
+        // The script logs each start, so that a duplicate start would be detected.
         let script = format!(
             "echo start >>/tmp/starts{round}; seq 1 1000; until [ -e /tmp/go{round} ]; do sleep 0.01; done; seq 1 1000; exit 7"
         );
@@ -25,15 +25,15 @@ pub(crate) fn agents(ground: Ground) {
             let waiter = desk.start_homing(&format!("wait {job}"));
             let follower = desk.start_homing(&format!("logs -f {job}"));
             follower.wait_for_output(PATIENCE, |output| output.ends_with(b"\n1000\n")).unwrap();
-            wait_for("its question", || has_socket(waiter.outer_pid()));
+            wait_for("`homing wait` to connect to the agent", || has_socket(waiter.outer_pid()));
             (waiter, follower)
         });
         kill(desk.node().agent_pid().unwrap());
-        wait_for("the end of the agent", || desk.node().agent_pid().is_none());
+        wait_for("the agent to exit", || desk.node().agent_pid().is_none());
         if round % 2 == 0 {
-            // It ends while there is no agent at all.
+            // Let the job exit while no agent is running.
             desk.node().write_file(&format!("/tmp/go{round}"), b"").unwrap();
-            wait_for("the end of the program", || desk.count("/tmp/script") == 0);
+            wait_for("the program to exit", || desk.count("/tmp/script") == 0);
         }
         desk.node().start_agent().unwrap();
         desk.node().write_file(&format!("/tmp/go{round}"), b"").unwrap();
@@ -46,8 +46,8 @@ pub(crate) fn agents(ground: Ground) {
         let row = desk.row(&job);
         assert_eq!((&row["state"], &row["code"]), (&"failed".into(), &7.into()), "{row}");
         assert_eq!(desk.homing(&format!("logs {job}")).output, native.output);
-        assert_eq!(desk.file(&format!("/tmp/starts{round}")), "start\n", "it ran once");
-        assert_eq!(desk.wait(&queued), 143, "it waited for one that failed");
+        assert_eq!(desk.file(&format!("/tmp/starts{round}")), "start\n", "the job should start exactly once");
+        assert_eq!(desk.wait(&queued), 143, "a job that depends on a failed job should be cancelled");
     }
     bystander.finish(&desk);
 }
@@ -59,16 +59,16 @@ pub(crate) fn parents(ground: Ground) {
     desk.wait_for_state(&job, "running");
     kill(parent(&desk, &job));
     assert_eq!(desk.wait(&job), 75, "{}", desk.logs());
-    assert!(desk.row(&job)["note"].as_str().unwrap().contains("watched over it"), "{}", desk.row(&job));
-    assert_eq!(desk.count("sleep 4242"), 0, "nothing of it is left");
+    assert!(desk.row(&job)["note"].as_str().unwrap().contains("the job's parent process was killed"), "{}", desk.row(&job));
+    assert_eq!(desk.count("sleep 4242"), 0, "the job's program should be killed");
 
     let job = desk.submit("--restart always -- sleep 4242");
     for attempt in 0..3 {
-        wait_for("the attempt", || {
+        wait_for("the next attempt to run", || {
             let row = desk.row(&job);
             row["state"] == "running" && row["attempt"] == attempt
         });
-        assert_eq!(desk.count("sleep 4242"), 1, "one at a time");
+        assert_eq!(desk.count("sleep 4242"), 1, "only one attempt should run at a time");
         kill(parent(&desk, &job));
     }
     desk.done(&format!("cancel {job}"));
@@ -82,14 +82,14 @@ pub(crate) fn bodies(ground: Ground) {
     let job = desk.submit("-- sleep 4245");
     desk.wait_for_state(&job, "running");
     let pid = u32::try_from(desk.row(&job)["pid"].as_u64().unwrap()).unwrap();
-    wait_for("the agent's care", || place(&desk.lab, pid).is_some());
+    wait_for("the process to be managed", || place(&desk.lab, pid).is_some());
     desk.done(&format!("move {pid} n2"));
     kill(desk.lab.node(2).guest_wardens()[0]);
     assert_eq!(desk.wait(&job), 75);
     let row = desk.row(&job);
     assert_eq!(row["state"], "lost");
     assert!(row["note"].as_str().unwrap().contains("lost with n2"), "{row}");
-    // Whoever says 75 by himself has failed, and was not lost.
+    // A job that itself exits with 75 has failed; it is not lost.
     let job = desk.submit("-- sh -c \"exit 75\"");
     assert_eq!((desk.wait(&job), desk.row(&job)["state"].as_str()), (75, Some("failed")));
     bystander.finish(&desk);
@@ -105,8 +105,8 @@ pub(crate) fn homes(ground: Ground) {
     desk.wait_for_state(&lost, "running");
     desk.wait_for_state(&again, "running");
     Arc::get_mut(&mut desk.lab).unwrap().power_off(2).unwrap();
-    wait_for("its silence", || desk.row(&lost)["note"].as_str().unwrap().contains("n2 does not answer"));
-    assert_eq!(desk.row(&lost)["state"], "running", "nobody can know better");
+    wait_for("the job's note to report that n2 is unreachable", || desk.row(&lost)["note"].as_str().unwrap().contains("n2 does not answer"));
+    assert_eq!(desk.row(&lost)["state"], "running", "the job should count as running until its home is back");
     Arc::get_mut(&mut desk.lab).unwrap().power_on(2).unwrap();
     desk.lab.node(2).start_agent().unwrap();
     assert_eq!(desk.wait(&lost), 75, "{}", desk.logs());
@@ -116,7 +116,7 @@ pub(crate) fn homes(ground: Ground) {
     bystander.finish(&desk);
 }
 
-/// At every node jobs are submitted, while the agent of one node after the other is killed, also that of the leader.
+/// Submits jobs at every node while each node's agent is killed in turn, including the Raft leader's.
 pub(crate) fn servers(ground: Ground) {
     let desk = Desk::of_servers(ground, 3);
     let nodes = desk.lab.nodes();
@@ -139,10 +139,10 @@ pub(crate) fn servers(ground: Ground) {
         if round % 2 == 0 {
             let has_ended = |pid| fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty();
             let has_asked = |pid| has_socket(pid) || has_ended(pid);
-            wait_for("its question", || submits.iter().any(|submit| has_asked(submit.outer_pid())));
+            wait_for("`homing submit` to connect to the agent", || submits.iter().any(|submit| has_asked(submit.outer_pid())));
         }
         kill(victim.agent_pid().unwrap());
-        wait_for("the end of the agent", || victim.agent_pid().is_none());
+        wait_for("the agent to exit", || victim.agent_pid().is_none());
         victim.start_agent().unwrap();
         for submit in submits {
             let submit = submit.finish(PATIENCE).unwrap();
@@ -157,7 +157,7 @@ pub(crate) fn servers(ground: Ground) {
     let mut starts: Vec<String> = starts.collect::<String>().lines().map(str::to_owned).collect();
     starts.sort();
     jobs.sort();
-    assert_eq!(starts, jobs, "each was started once");
+    assert_eq!(starts, jobs, "each job should start exactly once");
 }
 
 pub(crate) fn majority(ground: Ground) {
@@ -167,17 +167,17 @@ pub(crate) fn majority(ground: Ground) {
         .write_file("/tmp/trap", b"trap 'echo heard; exit 5' USR1; echo up; while :; do sleep 0.01; done")
         .unwrap();
     let job = desk.submit("-- sh /tmp/trap");
-    wait_for("its handler", || desk.homing(&format!("logs {job}")).text() == "up");
+    wait_for("the job to install its signal handler", || desk.homing(&format!("logs {job}")).text() == "up");
     let others = &desk.lab.nodes()[1..];
     for node in others {
         kill(node.agent_pid().unwrap());
-        wait_for("the end of the agent", || node.agent_pid().is_none());
+        wait_for("the agent to exit", || node.agent_pid().is_none());
     }
     let why = desk.refused(5, "submit -- true");
-    assert!(why.contains("no majority") && why.contains("look at homing jobs"), "{why}");
-    // What runs is seen and heard, and told when it can be.
+    assert!(why.contains("no majority") && why.contains("check homing jobs"), "{why}");
+    // A running job can still be signalled and its logs read; its exit is recorded once the quorum is back.
     desk.done(&format!("kill -s USR1 {job}"));
-    wait_for("its last word", || desk.homing(&format!("logs {job}")).text() == "up\nheard");
+    wait_for("the output of the signal handler", || desk.homing(&format!("logs {job}")).text() == "up\nheard");
     others.iter().for_each(|node| node.start_agent().unwrap());
     assert_eq!(desk.wait(&job), 5);
     let next = desk.submit("-- true");
@@ -192,10 +192,10 @@ pub(crate) fn has_socket(pid: u32) -> bool {
         .any(|target| target.to_string_lossy().starts_with("socket:"))
 }
 
-/// The parent of a job, as this process numbers it.
+/// Returns the host PID of a job's parent process.
 fn parent(desk: &Desk, job: &str) -> u32 {
     let mut found = None;
-    wait_for("a job's parent", || {
+    wait_for("the job's parent process", || {
         found = parents_of(desk, job).first().copied();
         found.is_some()
     });

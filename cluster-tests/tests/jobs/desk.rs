@@ -1,4 +1,4 @@
-//! A user's desk at `n1`: what is typed there, and what is seen.
+//! Runs commands as a user at `n1` and inspects the results.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,13 +8,13 @@ use std::time::Duration;
 use cluster_tests::lab::{Finished, Ground, Lab, LabNode, Program, Running, User, homing};
 use cluster_tests::support::{PATIENCE, wait_for};
 
-/// A cluster, and an ordinary user at its first node.
+/// A cluster and the user who runs commands at its first node.
 pub(crate) struct Desk {
     pub(crate) lab: Arc<Lab>,
     pub(crate) user: User,
 }
 
-/// A job of the second user, which must not notice what a test does to the first.
+/// A job of the second user, which must be unaffected by what a test does to the first user's jobs.
 pub(crate) struct Bystander(String);
 
 impl Desk {
@@ -24,7 +24,7 @@ impl Desk {
         Desk { lab: Arc::new(lab), user: User::Worker }
     }
 
-    /// A cluster of servers that all vote.
+    /// Starts a cluster in which every node is a Raft voter.
     pub(crate) fn of_servers(ground: Ground, nodes: u8) -> Desk {
         let lab = Lab::new(ground, nodes).unwrap();
         lab.start_cluster_with(usize::from(nodes)).unwrap();
@@ -33,7 +33,7 @@ impl Desk {
         desk
     }
 
-    /// Returns another user's desk in the same cluster.
+    /// Returns a session of another user in the same cluster.
     pub(crate) fn of(&self, user: User) -> Desk {
         Desk { lab: Arc::clone(&self.lab), user }
     }
@@ -54,14 +54,14 @@ impl Desk {
         let desk = self.of(User::Colleague);
         desk.node().run(&["mkfifo", "-m", "666", BYSTANDER_FIFO]).unwrap();
         let job = desk.submit(&format!("--cpus 0 -- sh -c 'id -un; cat {BYSTANDER_FIFO}; exit 3'"));
-        wait_for("the bystander", || desk.homing(&format!("logs {job}")).text() == desk.user.name());
+        wait_for("the bystander job to start", || desk.homing(&format!("logs {job}")).text() == desk.user.name());
         Bystander(job)
     }
 
-    /// Waits until every node votes.
+    /// Waits until every node is a Raft voter.
     #[track_caller]
     pub(crate) fn wait_for_votes(&self) {
-        wait_for("votes of all", || {
+        wait_for("all nodes to become voters", || {
             let status: serde_json::Value = serde_json::from_str(&self.done("raft status --json")).unwrap();
             let voters = status["raft"]["status"]["conf"]["voters"].as_array();
             voters.is_some_and(|voters| voters.len() == self.lab.nodes().len())
@@ -72,7 +72,7 @@ impl Desk {
         self.lab.node(1)
     }
 
-    /// Starts a command of a user, in his own directory.
+    /// Starts a command as `user`, in that user's home directory.
     pub(crate) fn start_as(&self, user: User, line: &str) -> Running {
         start_at(self.node(), user, line)
     }
@@ -81,7 +81,7 @@ impl Desk {
         self.start_as(user, line).finish(PATIENCE).unwrap()
     }
 
-    /// Runs `homing` as the user of this desk.
+    /// Runs `homing` as this session's user.
     pub(crate) fn homing(&self, line: &str) -> Finished {
         self.run_as(self.user, &format!("{} {line}", homing().unwrap().display()))
     }
@@ -90,7 +90,7 @@ impl Desk {
         self.start_as(self.user, &format!("{} {line}", homing().unwrap().display()))
     }
 
-    /// The same for a command that must succeed; what it printed.
+    /// Runs `homing`, asserts that it succeeds, and returns its standard output.
     #[track_caller]
     pub(crate) fn done(&self, line: &str) -> String {
         let finished = self.homing(line);
@@ -99,24 +99,24 @@ impl Desk {
         finished.text()
     }
 
-    /// The same for a command that must fail with `code`; what it complained of.
+    /// Runs `homing`, asserts that it exits with `code`, and returns its standard error.
     #[track_caller]
     pub(crate) fn refused(&self, code: i32, line: &str) -> String {
         let finished = self.homing(line);
         let errors = String::from_utf8_lossy(&finished.errors).into_owned();
         assert_eq!(finished.code, code, "homing {line}: {errors}");
-        assert!(finished.output.is_empty(), "homing {line}: nothing half done");
+        assert!(finished.output.is_empty(), "homing {line}: a refused command should print nothing to standard output");
         errors
     }
 
     #[track_caller]
     pub(crate) fn submit(&self, line: &str) -> String {
         let job = self.done(&format!("submit {line}"));
-        assert!(job.parse::<u64>().is_ok(), "only the number is printed: {job}");
+        assert!(job.parse::<u64>().is_ok(), "submit should print only the job ID: {job}");
         job
     }
 
-    /// Waits for a job; its status.
+    /// Waits for a job and returns its exit status.
     #[track_caller]
     pub(crate) fn wait(&self, job: &str) -> i32 {
         let finished = self.homing(&format!("wait {job}"));
@@ -133,7 +133,7 @@ impl Desk {
 
     #[track_caller]
     pub(crate) fn wait_for_state(&self, job: &str, state: &str) {
-        wait_for(&format!("job {job} {state}"), || self.row(job)["state"] == state);
+        wait_for(&format!("job {job} to reach state {state}"), || self.row(job)["state"] == state);
     }
 
     /// Reads a file. A relative path starts at the user's home directory, as in commands.
@@ -154,7 +154,7 @@ impl Desk {
         self.lab.nodes().iter().map(LabNode::logs).collect()
     }
 
-    /// How many processes at `n1` have this in their command line.
+    /// Returns the number of processes at `n1` whose command line contains `pattern`.
     pub(crate) fn count(&self, words: &str) -> usize {
         let (first, rest) = words.split_at(1);
         let line = format!(
@@ -168,7 +168,7 @@ impl Desk {
 }
 
 impl Bystander {
-    /// Lets the job end, and checks its status and output.
+    /// Lets the job exit, and checks its status and output.
     #[track_caller]
     pub(crate) fn finish(self, desk: &Desk) {
         let (desk, Bystander(job)) = (desk.of(User::Colleague), self);
@@ -186,5 +186,5 @@ pub(crate) fn start_at(node: &LabNode, user: User, line: &str) -> Running {
     node.exec(&Program::new("sh").args(&["-c", &script]).user(user)).unwrap()
 }
 
-/// A pause of the test's own programs, not a wait of the test.
+/// Sleep time for jobs that must outlast the test; not a timeout.
 pub(crate) const LONG: Duration = Duration::from_secs(300);

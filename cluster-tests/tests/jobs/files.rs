@@ -1,4 +1,4 @@
-//! Job files, batches, and all that is refused.
+//! Job files, batch files, refused commands and a full disk.
 
 use cluster_tests::lab::{Ground, User};
 use cluster_tests::support::wait_for;
@@ -20,24 +20,24 @@ pub(crate) fn refusals(ground: Ground) {
     assert!(desk.refused(1, "submit /tmp/none.toml").contains("/tmp/none.toml"));
     let why = desk.refused(6, "submit --cpus 9999 --mem 900T -- true");
     assert!(why.contains("n1") && why.contains("9999") && why.contains("memory"), "{why}");
-    assert!(desk.refused(3, "submit --home n9 -- true").contains("there are n1"));
+    assert!(desk.refused(3, "submit --home n9 -- true").contains("the nodes are n1"));
     assert!(desk.refused(3, "submit --after 99 -- true").contains("99"));
     assert!(desk.refused(2, "submit --array 0-3 --stdout same -- true").contains("%a"));
     let job = desk.submit(&format!("--name same -- sleep {}", LONG.as_secs()));
     assert!(desk.refused(1, "submit --name same -- true").contains(&format!("job {job} is named same")));
-    // Somebody else's job.
+    // Commands on another user's job are refused.
     let colleague = desk.of(User::Colleague);
     let other = colleague.submit(&format!("--name same -- sleep {}", LONG.as_secs()));
     for verb in ["kill", "hold", "resume", "cancel", "logs"] {
         assert!(desk.refused(4, &format!("{verb} {other}")).contains("belongs to colleague"), "{verb}");
         assert!(colleague.refused(4, &format!("{verb} {job}")).contains("belongs to worker"), "{verb}");
     }
-    assert_eq!(desk.row(&other)["command"], "sleep", "arguments of others are not shown");
+    assert_eq!(desk.row(&other)["command"], "sleep", "another user's arguments should be hidden");
     desk.of(User::Root).done(&format!("cancel {other} {job}"));
     assert_eq!([&job, &other].map(|job| desk.wait(job)), [143, 143]);
     let jobs = desk.done("jobs --json");
-    assert!(jobs.contains("\"jobs\":[]"), "nothing half done: {jobs}");
-    wait_for("no sleeper", || desk.count(&format!("sleep {}", LONG.as_secs())) == 0);
+    assert!(jobs.contains("\"jobs\":[]"), "no job should remain: {jobs}");
+    wait_for("the sleep processes to exit", || desk.count(&format!("sleep {}", LONG.as_secs())) == 0);
 }
 
 pub(crate) fn full_disk(ground: Ground) {
@@ -45,19 +45,19 @@ pub(crate) fn full_disk(ground: Ground) {
     let records = "/var/lib/homing/jobs";
     desk.node().run(&["mount", "-t", "tmpfs", "-o", "size=128k", "tmpfs", records]).unwrap();
     let fill = format!("sh -c \"head -c 128k /dev/zero >{records}/ballast\"");
-    assert_eq!(desk.run_as(User::Root, &fill).code, 0, "it is full to the last byte");
+    assert_eq!(desk.run_as(User::Root, &fill).code, 0, "the filler should fit on the disk exactly");
     let job = desk.submit("-- sh -c \"head -c 200000 /dev/zero; echo end >&2; exit 4\"");
-    wait_for("the reason", || desk.row(&job)["note"].as_str().unwrap().contains("No space left"));
+    wait_for("the job's note to report the full disk", || desk.row(&job)["note"].as_str().unwrap().contains("No space left"));
     assert_eq!(desk.row(&job)["state"], "waiting");
-    // The other node has fewer free cores, and more tasks wait for this one than there are cores.
+    // Give n2 fewer free cores than n1, and queue more tasks for n1 than it has cores.
     let busy = desk.submit(&format!("--home n2 -- sleep {}", LONG.as_secs()));
     desk.wait_for_state(&busy, "running");
     let stuck = desk.submit("--array 0-19 -- true");
     let colleague = desk.of(User::Colleague);
-    assert_eq!(colleague.wait(&colleague.submit("--home any -- true")), 0, "the other node has room");
+    assert_eq!(colleague.wait(&colleague.submit("--home any -- true")), 0, "the job should run at n2 instead");
     desk.done(&format!("cancel {busy} {stuck}"));
     desk.node().run(&["rm", &format!("{records}/ballast")]).unwrap();
-    // There is room for the record now, and not for all of the output: the status comes through.
+    // Now the job record fits but not all of the output. The exit status must still be reported.
     assert_eq!(desk.wait(&job), 4, "{}", desk.logs());
     let logs = desk.homing(&format!("logs {job}"));
     assert!(String::from_utf8_lossy(&logs.errors).contains("could not be kept"), "{logs:?}");

@@ -1,4 +1,4 @@
-//! What keeps one user's jobs and programs from harming other users.
+//! Safeguards that keep one user's jobs and programs from harming other users.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use cluster_tests::support::{PATIENCE, wait_for};
 
 use crate::desk::{Desk, LONG};
 
-/// On a small disk the share is 100 MiB. It holds for tasks that have ended and for those that run.
+/// On a small disk the output quota is 100 MiB per user. It covers both finished and running tasks.
 pub(crate) fn output_share(ground: Ground) {
     let desk = Desk::new(ground, 1);
     let records = "/var/lib/homing/jobs";
@@ -17,32 +17,32 @@ pub(crate) fn output_share(ground: Ground) {
     assert_eq!(colleague.wait(&oldest), 0);
     let is_within_share = || {
         let used = desk.run_as(User::Root, &format!("du -sk {records}")).text();
-        // With room for the record of the other user.
+        // Allow 64 KiB for the other user's job record.
         used.split_whitespace().next().unwrap().parse::<u64>().unwrap() <= (100 << 10) + 64
     };
 
     let ended = desk.submit("--array 0-3%1 -- head -c 30M /dev/zero");
     assert_eq!(desk.wait(&ended), 0);
-    wait_for("the removal of old output", is_within_share);
+    wait_for("old output to be removed", is_within_share);
     assert!(desk.refused(3, &format!("logs {ended}_0")).contains("removed to make room"));
     assert_eq!(
         desk.homing(&format!("logs {ended}_1")).output.len(),
         30 << 20,
-        "no more than needed is removed"
+        "only as much output as necessary should be removed"
     );
 
-    // No file of these tasks is full, so all of their output is in files that their parents have open.
+    // No output file of these tasks is full, so all of their output is in files that their parent processes have open.
     let script = "yes | head -c 7M; yes | head -c 7M >&2; : >written.$HOMING_TASK; flock -s gate echo end";
     desk.write("writer", script);
     let gate = desk.start_as(desk.user, "flock gate sh -c 'echo closed; cat'");
     gate.wait_for_output(PATIENCE, |output| output == b"closed\n").unwrap();
     let running = desk.submit("--cpus 0 --array 0-8 -- sh writer");
-    wait_for("their output", || desk.run_as(desk.user, "ls written.*").text().lines().count() == 9);
-    wait_for("the removal of output of running tasks", is_within_share);
+    wait_for("all tasks to write their output", || desk.run_as(desk.user, "ls written.*").text().lines().count() == 9);
+    wait_for("output of running tasks to be removed", is_within_share);
     gate.finish(PATIENCE).unwrap();
     assert_eq!(desk.wait(&running), 0);
     assert_eq!(colleague.done(&format!("logs {oldest}")), "kept");
-    // What is still shown is intact, and whatever is missing is reported.
+    // The remaining output must be intact, and missing output must be reported.
     let mut incomplete = 0;
     for index in 0..9 {
         let logs = desk.homing(&format!("logs {running}_{index}"));
@@ -55,18 +55,18 @@ pub(crate) fn output_share(ground: Ground) {
         }
         incomplete += usize::from(logs.code == 3 || errors.contains("were dropped"));
     }
-    assert!((1..9).contains(&incomplete), "{incomplete}");
+    assert!((1..9).contains(&incomplete), "{incomplete} of 9 tasks have incomplete output");
 }
 
 pub(crate) fn descriptors(ground: Ground) {
     let desk = Desk::new(ground, 1);
     let node = desk.node();
     kill(node.agent_pid().unwrap());
-    wait_for("the end of the agent", || node.agent_pid().is_none());
+    wait_for("the agent to exit", || node.agent_pid().is_none());
     node.run(&["install", "-m", "600", "/etc/hostname", "/tmp/secret"]).unwrap();
     let start = "setsid \"$0\" agent --no-balance </dev/null >/dev/null 2>&1 7</tmp/secret &";
     node.run(&["sh", "-c", start, &homing().unwrap().to_string_lossy()]).unwrap();
-    wait_for("the agent", || desk.homing("nodes").code == 0);
+    wait_for("the agent to start", || desk.homing("nodes").code == 0);
     desk.for_both(|desk| {
         let job = desk.submit("-- sh -c 'ls /proc/$$/fd; true'");
         assert_eq!(desk.wait(&job), 0);
@@ -74,7 +74,7 @@ pub(crate) fn descriptors(ground: Ground) {
     });
     let open = fs::read_dir(format!("/proc/{}/fd", node.agent_pid().unwrap())).unwrap().flatten();
     let mut targets = open.filter_map(|entry| fs::read_link(entry.path()).ok());
-    assert!(!targets.any(|target| target.ends_with("secret")), "wardens and the relay would inherit it");
+    assert!(!targets.any(|target| target.ends_with("secret")), "the agent kept the inherited descriptor, so wardens and the relay would inherit it");
 }
 
 pub(crate) fn escaping(ground: Ground) {
@@ -87,7 +87,7 @@ pub(crate) fn escaping(ground: Ground) {
     let missing = desk.submit(&format!("-- '/{name}'"));
     assert_eq!(desk.run_as(desk.user, &format!("ln -s /usr/bin/perl '{name}'")).code, 0);
     let job = desk.submit(&format!("-- './{name}' -e '$| = 1; print qq(a\\e]0;title\\az\\n); sleep'"));
-    wait_for("its output", || desk.homing(&format!("logs {job}")).text() == "a\x1b]0;title\x07z");
+    wait_for("the job's output", || desk.homing(&format!("logs {job}")).text() == "a\x1b]0;title\x07z");
     let pid = desk.row(&job)["pid"].clone();
     desk.done(&format!("move {pid} n2"));
     for (reader, line) in [
@@ -104,10 +104,10 @@ pub(crate) fn escaping(ground: Ground) {
     ] {
         let finished = reader.homing(&line);
         let text = finished.text() + &String::from_utf8_lossy(&finished.errors);
-        assert!(text.contains("[1m"), "{line} shows the name: {text:?}");
+        assert!(text.contains("[1m"), "`{line}` should show the program name: {text:?}");
         check(&line, &text);
     }
-    assert_eq!(desk.row(&missing)["command"], format!("/{name}"), "JSON keeps the value");
+    assert_eq!(desk.row(&missing)["command"], format!("/{name}"), "JSON should contain the original value");
     assert!(desk.logs().contains("[1m"));
     check("the logs", &desk.logs());
     let mut terminal = desk.node().terminal(User::Root).unwrap();
@@ -119,10 +119,10 @@ pub(crate) fn escaping(ground: Ground) {
 
 pub(crate) fn managed_share(ground: Ground) {
     let desk = Desk::new(ground, 1);
-    // With their parent these are 1024 processes, which end with its input.
+    // Start 1024 processes, including the parent. They exit when standard input is closed.
     let crowd =
         desk.start_homing("run -- perl -e 'for (2..1024) { fork or last } <STDIN>; 1 while wait > 0'");
-    wait_for("the limit", || desk.done("events").contains("no more processes of worker"));
+    wait_for("the managed process limit to be reached", || desk.done("events").contains("no more processes of worker"));
     for (user, is_at_limit) in [(User::Worker, true), (User::Colleague, false)] {
         let desk = desk.of(user);
         let run = desk.homing("run -- echo ran");
@@ -137,5 +137,5 @@ pub(crate) fn managed_share(ground: Ground) {
         kill(sleeper.outer_pid());
     }
     assert_eq!(crowd.finish(PATIENCE).unwrap().code, 0);
-    wait_for("room", || desk.homing("run -- true").errors.is_empty());
+    wait_for("the process count to drop below the limit", || desk.homing("run -- true").errors.is_empty());
 }

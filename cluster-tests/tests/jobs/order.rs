@@ -1,4 +1,4 @@
-//! Many jobs, and jobs that are told what to do.
+//! Job arrays, dependencies and retries, and the commands that hold, signal and cancel jobs.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ pub(crate) fn arrays(ground: Ground) {
 }
 
 fn arrays_of(desk: &Desk) {
-    // Each task tells when it begins and ends; an index too many at a time would be seen.
+    // Each task logs its start and end, so that exceeding the concurrency limit would be detected.
     let task = "echo + >>trace; echo index $HOMING_TASK; sleep 0.1; echo - >>trace; [ $HOMING_TASK != 4 ]";
     desk.write("task", task);
     desk.write("trace", "");
@@ -20,7 +20,7 @@ fn arrays_of(desk: &Desk) {
     let after = desk.submit(&format!("--after {job} -- true"));
     let anyway = desk.submit(&format!("--after-any {job} -- cp trace seen"));
     assert!(desk.row(&anyway)["note"].as_str().unwrap().contains(&format!("job {job}")));
-    assert_eq!(desk.wait(&job), 1, "one of them fails");
+    assert_eq!(desk.wait(&job), 1, "the array should fail because one task fails");
     let trace = desk.file("trace");
     let (mut now, mut most) = (0, 0);
     for line in trace.lines() {
@@ -28,14 +28,14 @@ fn arrays_of(desk: &Desk) {
         most = most.max(now);
     }
     assert_eq!((trace.lines().count(), now), (16, 0), "{trace}");
-    assert!(most <= 2, "{most} at a time");
+    assert!(most <= 2, "{most} tasks ran concurrently");
     for index in 0..8 {
         assert_eq!(desk.homing(&format!("logs {job}_{index}")).text(), format!("index {index}"));
         assert_eq!(desk.wait(&format!("{job}_{index}")), i32::from(index == 4));
     }
     assert_eq!(desk.wait(&after), 143);
     assert_eq!(desk.wait(&anyway), 0);
-    assert_eq!(desk.file("seen"), trace, "it ran when all was over");
+    assert_eq!(desk.file("seen"), trace, "the dependent job should run after all tasks have finished");
 
     assert!(desk.refused(2, &format!("hold {job}_3")).contains("whole jobs"));
 
@@ -48,7 +48,7 @@ fn arrays_of(desk: &Desk) {
     follower.wait_for_output(PATIENCE, |output| output == b"begin\n").unwrap();
     desk.write("go", "");
     let followed = follower.finish(PATIENCE).unwrap().text();
-    assert_eq!(followed, "begin\nx\nbegin\nx\nbegin\nx", "each attempt is read to its end");
+    assert_eq!(followed, "begin\nx\nbegin\nx\nbegin\nx", "`logs -f` should print every attempt completely");
     assert_eq!(desk.wait(&job), 0);
     assert_eq!((desk.file("tries").lines().count(), desk.row(&job)["attempt"].as_u64()), (3, Some(2)));
 
@@ -58,7 +58,7 @@ fn arrays_of(desk: &Desk) {
     assert_eq!(desk.count(&sleeper), 0);
 }
 
-/// A node has fewer processes than an array wants at a time: its tasks begin one after the other, and none is given up.
+/// If a node's process limit is lower than an array needs, the tasks start one after another and none fails.
 pub(crate) fn crowds(ground: Ground) {
     let desk = Desk::new(ground, 1);
     let agent = desk.node().agent_pid().unwrap();
@@ -75,7 +75,7 @@ pub(crate) fn control(ground: Ground) {
     let desk = Desk::new(ground, 1);
     let bystander = desk.start_bystander();
     let cores = desk.row_of_node();
-    // Everything is busy, so that the next one waits.
+    // Reserve all cores, so that the next job has to wait.
     let busy = desk.submit(&format!("--cpus {cores} -- sleep 4244"));
     let job = desk.submit("--name it -- echo it ran");
     assert!(desk.row("it")["note"].as_str().unwrap().contains("cores are free"), "{}", desk.row("it"));
@@ -83,20 +83,20 @@ pub(crate) fn control(ground: Ground) {
     assert_eq!(desk.row("it")["state"], "held");
     desk.done(&format!("cancel {busy}"));
     assert_eq!(desk.wait(&busy), 143);
-    wait_for("no sleeper", || desk.count("sleep 4244") == 0);
+    wait_for("the sleep process to exit", || desk.count("sleep 4244") == 0);
     assert_eq!(desk.row("it")["state"], "held");
     desk.done("resume it");
     assert_eq!(desk.wait(&job), 0);
     assert_eq!(desk.homing(&format!("logs {job}")).text(), "it ran");
 
-    // Cores that become free are kept for who needs several.
+    // Cores that become free are reserved for an earlier job that needs several.
     if cores > 1 {
         let first = desk.submit("-- sleep 4245");
         desk.wait_for_state(&first, "running");
         let large = desk.submit(&format!("--cpus {cores} -- sleep 4246"));
         let small = desk.submit("-- true");
         let note = desk.row(&small)["note"].as_str().unwrap().to_owned();
-        assert!(note.contains(&format!("kept for job {large}")), "{note}");
+        assert!(note.contains(&format!("reserved for job {large}")), "{note}");
         desk.done(&format!("cancel {first}"));
         desk.wait_for_state(&large, "running");
         assert_eq!(desk.row(&small)["state"], "waiting");
@@ -107,7 +107,7 @@ pub(crate) fn control(ground: Ground) {
     let trap = "trap 'echo heard; exit 5' USR1; echo up; while :; do sleep 0.01; done";
     desk.node().write_file("/tmp/trap", trap.as_bytes()).unwrap();
     let job = desk.submit("-- sh /tmp/trap");
-    wait_for("its handler", || desk.homing(&format!("logs {job}")).text() == "up");
+    wait_for("the job to install its signal handler", || desk.homing(&format!("logs {job}")).text() == "up");
     let why = desk.refused(6, &format!("hold {job}"));
     assert!(why.contains("kill -s STOP"), "{why}");
     desk.done(&format!("kill -s STOP {job}"));
@@ -115,17 +115,17 @@ pub(crate) fn control(ground: Ground) {
     desk.done(&format!("kill -s CONT {job}"));
     assert_eq!(desk.wait(&job), 5);
     assert_eq!(desk.homing(&format!("logs {job}")).text(), "up\nheard");
-    assert!(desk.refused(6, &format!("kill {job}")).contains("it is over"));
+    assert!(desk.refused(6, &format!("kill {job}")).contains("it has already finished"));
     assert!(desk.refused(3, "kill 999").contains("999"));
 
-    // What ignores the request is killed, also if it was left behind by a program that did not.
+    // A process that ignores SIGTERM is killed, even if its parent has already exited on that signal.
     desk.node().write_file("/tmp/deaf", b"trap '' TERM; echo up; while :; do sleep 0.01; done").unwrap();
     desk.node().write_file("/tmp/leaves", b"sh /tmp/deaf & wait").unwrap();
     let [deaf, leaves, late] =
         ["/tmp/deaf", "/tmp/leaves", "--time-limit 2s -- sh /tmp/leaves"].map(|line| {
             let line = if line.starts_with('/') { format!("-- sh {line}") } else { line.to_owned() };
             let job = desk.submit(&format!("--cpus 0 {line}"));
-            wait_for("its handler", || desk.homing(&format!("logs {job}")).text() == "up");
+            wait_for("the job to install its signal handler", || desk.homing(&format!("logs {job}")).text() == "up");
             job
         });
     desk.done(&format!("cancel {deaf}"));

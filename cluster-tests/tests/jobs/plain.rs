@@ -1,4 +1,4 @@
-//! A job is a plain program of its owner.
+//! A job behaves like an ordinary program started by its owner.
 
 use cluster_tests::lab::{Ground, User, homing};
 use cluster_tests::support::{PATIENCE, place, wait_for};
@@ -6,8 +6,8 @@ use cluster_tests::support::{PATIENCE, place, wait_for};
 use crate::deaths::has_socket;
 use crate::desk::Desk;
 
-/// Everything that a program has from whoever starts it.
-/// The soft limit on file locks is the mark of the run.
+/// A script that prints everything that a program inherits from its parent. It omits the soft limit on file locks,
+/// which homing uses to mark a run.
 const MIRROR: &str = "id -u; id -g; id -G; pwd; umask; ulimit -a | grep -v ^locks; ulimit -Ha; env -u HOMING_JOB -u HOMING_CPUS -u HOMING_ATTEMPT -u _ -u OLDPWD -u PWD | sort; cat; grep -E '^(Cap|Sig[BIC]|NoNewPrivs|Seccomp:|Threads)' /proc/self/status; readlink /proc/self/exe; echo error >&2; exit 7";
 
 pub(crate) fn as_its_owner(ground: Ground) {
@@ -27,7 +27,7 @@ pub(crate) fn as_its_owner(ground: Ground) {
 
 fn compare_with_native(desk: &Desk) {
     let (id, home, homing) = (desk.user.id(), desk.user.home(), homing().unwrap());
-    // A group that only this process has, limits and a mask that are not the usual ones.
+    // Use an unusual supplementary group, resource limits and umask.
     let own = |line: &str| {
         let groups =
             if desk.user == User::Worker { "--keep-groups".into() } else { format!("--groups {id},44,1234") };
@@ -49,14 +49,14 @@ pub(crate) fn output(ground: Ground) {
 }
 
 fn output_of(desk: &Desk) {
-    // It says a word each time it is asked for one.
+    // The script prints a line each time the test creates a trigger file.
     let asks =
         "for n in 1 2 3; do until [ -e say$n ]; do sleep 0.01; done; echo word $n; echo error $n >&2; done";
     desk.write("asks", asks);
     let job = desk.submit("-- sh asks");
     let follower = desk.start_homing(&format!("logs -f {job}"));
     let attached = desk.start_homing(&format!("attach {job}"));
-    wait_for("its question", || has_socket(attached.outer_pid()));
+    wait_for("`homing attach` to connect to the agent", || has_socket(attached.outer_pid()));
     let mut expected = String::new();
     for number in 1..=3 {
         desk.write(&format!("say{number}"), "");
@@ -68,7 +68,7 @@ fn output_of(desk: &Desk) {
     let attached = attached.finish(PATIENCE).unwrap();
     let seen = attached.text();
     assert!(attached.code == 0 && seen.ends_with("word 3") && expected.trim().ends_with(&seen), "{seen}");
-    // As much as is kept, compared byte by byte, and more than that.
+    // Output within the size limit must match byte for byte; larger output loses its beginning.
     let many = desk.submit("-- seq 1 1000000");
     assert_eq!(desk.wait(&many), 0);
     let native = desk.run_as(desk.user, "seq 1 1000000");
@@ -77,10 +77,10 @@ fn output_of(desk: &Desk) {
     assert_eq!(desk.wait(&more), 0);
     let logs = desk.homing(&format!("logs {more}"));
     let text = String::from_utf8_lossy(&logs.output);
-    assert!(text.ends_with("7999999\n8000000\nend\n"), "the end is there");
-    assert!(text.len() <= 32 << 20, "no more than that: {}", text.len());
+    assert!(text.ends_with("7999999\n8000000\nend\n"), "the end of the output should be kept");
+    assert!(text.len() <= 32 << 20, "the stored output exceeds the limit: {} bytes", text.len());
     assert!(String::from_utf8_lossy(&logs.errors).contains("were dropped"));
-    // A file of its own.
+    // Redirect the output to a file.
     let own = desk.submit("--stdout out.%j --stderr out.%j -- sh -c \"echo out; echo err >&2\"");
     assert_eq!(desk.wait(&own), 0);
     assert_eq!(desk.file(&format!("out.{own}")), "out\nerr\n");
@@ -99,7 +99,7 @@ fn moves_of(desk: &Desk) {
     let job = desk.submit("-- perl count");
     desk.wait_for_state(&job, "running");
     let pid = u32::try_from(desk.row(&job)["pid"].as_u64().unwrap()).unwrap();
-    wait_for("the agent's care", || place(&desk.lab, pid).is_some());
+    wait_for("the process to be managed", || place(&desk.lab, pid).is_some());
     desk.done(&format!("move {pid} n2"));
     assert_eq!(desk.row(&job)["at"], "n2", "{}", desk.row(&job));
     desk.done(&format!("move {pid} home"));

@@ -1,4 +1,4 @@
-//! The standard streams of a job, and the files that they go to.
+//! A job's standard streams and the files that they are redirected to.
 
 use cluster_tests::lab::Ground;
 
@@ -43,7 +43,7 @@ pub(crate) fn not_overwritten(ground: Ground) {
         assert_eq!(
             desk.wait(&desk.submit("--cpus 0 --stdout /dev/null -- true")),
             0,
-            "its input is that, too"
+            "/dev/null should be allowed as both input and output"
         );
     });
 }
@@ -58,10 +58,10 @@ fn retries(desk: &Desk) {
     assert_eq!(desk.file("retry.log"), all);
     let logs = desk.homing(&format!("logs {}", jobs[1]));
     assert_eq!(String::from_utf8_lossy(&logs.output), all);
-    assert!(String::from_utf8_lossy(&logs.errors).contains("tried again: attempt 2"), "{logs:?}");
+    assert!(String::from_utf8_lossy(&logs.errors).contains("being retried: attempt 2"), "{logs:?}");
     assert_eq!(desk.done(&format!("logs --last {}", jobs[1])), "attempt 2");
 
-    // An attempt that finds a file from before the job was submitted does not continue it.
+    // A retry does not append to a file that is older than the job.
     desk.write(
         "stale",
         "echo attempt $HOMING_ATTEMPT; [ $HOMING_ATTEMPT = 1 ] || { touch -d yesterday stale.log; false; }",

@@ -1,6 +1,6 @@
-//! What programs are given to work on: the same on every run, and like nothing that a guest has.
+//! Deterministic input data for the programs, unlike any file at a guest.
 
-/// Lines of words and numbers, at least `bytes` of them.
+/// Generates at least `bytes` bytes of lines with words and numbers.
 pub(crate) fn text(bytes: usize) -> Vec<u8> {
     let mut text = Vec::with_capacity(bytes + 100);
     let mut state = SEED;
@@ -12,7 +12,7 @@ pub(crate) fn text(bytes: usize) -> Vec<u8> {
     text
 }
 
-/// A program in C with this many functions, which takes an optimising compiler a while.
+/// Generates a C program with this many functions, which keeps an optimising compiler busy for a while.
 pub(crate) fn c_source(functions: usize) -> Vec<u8> {
     let mut source = String::from("#include <stdint.h>\n#include <stdio.h>\n#include <string.h>\n");
     let mut state = SEED;

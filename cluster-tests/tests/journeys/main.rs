@@ -1,9 +1,9 @@
-//! Unmodified programs go home -> n2 -> n3 -> home again and again while they work, and nothing of it shows.
+//! Unmodified programs migrate home -> n2 -> n3 -> home repeatedly while they work, with no visible effect.
 //!
-//! By default each program makes a few moves on namespaces, as root or as an ordinary user, and every third one in
-//! containers too, as the other; `HOMING_LAB=containers` asks for all of them there.
-//! `HOMING_FULL=1` moves it on and on for as long as it works, twenty times at least, on both grounds as both users;
-//! nextest's profile `full` has the patience for it.
+//! By default each program makes a few moves on namespaces, as either root or an ordinary user. Every third program
+//! also runs in containers, as the other user; `HOMING_LAB=containers` runs all of them there. `HOMING_FULL=1` migrates
+//! each program for as long as it runs, at least twenty times, on both backends and as both users; use nextest's `full`
+//! profile for its longer timeouts.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod inputs;
@@ -27,7 +27,7 @@ fn main() -> ExitCode {
     let all = all.chain(servers::TRAVELLERS);
     let tests = all.enumerate().fold(Tests::new(), |tests, (number, traveller)| {
         let users = [User::Root, User::Worker];
-        // In the short form as one of them, and in containers as the other.
+        // A short run uses one of the users on namespaces and the other in containers.
         let (first, second) = (users[number % 2], users[1 - number % 2]);
         let is_asked_for = env::var(GROUND_SWITCH).is_ok_and(|ground| ground == Ground::Containers.name());
         let is_contained = is_asked_for || number % CONTAINED_EVERY == 0;
@@ -44,18 +44,18 @@ fn main() -> ExitCode {
     tests.run()
 }
 
-/// A program that is to be moved while it works.
+/// A program that is migrated while it works.
 struct Traveller {
     name: &'static str,
-    /// Programs of this machine that a minimal Debian lacks.
+    /// Required programs that a minimal Debian lacks.
     needs: &'static [&'static str],
-    /// Puts at its home what it needs, and says how it is started.
+    /// Installs the program's files at its home and returns how to run it.
     scenario: fn(&LabNode, Length) -> Scenario,
-    /// Its exit code when all is right.
+    /// Expected exit code.
     code: i32,
 }
 
-/// How much a program is given to do, and how often it is moved meanwhile.
+/// Size of a test run: how much work the program gets and how often it is migrated.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Length {
     Short,
@@ -85,14 +85,14 @@ fn travel(traveller: &Traveller, Trip { ground, user, length }: Trip) {
     scenario.dwell = length.of(Duration::from_millis(50), Duration::from_millis(1000));
     scenario.dwell_home = length.of(Duration::from_millis(50), Duration::from_millis(200));
     scenario.patience = length.of(Duration::from_secs(60), Duration::from_secs(600));
-    // What serves goes on until its clients have had enough.
+    // A server runs until its clients finish, so limit its number of rounds.
     let until_it_ends = if scenario.load.is_some() { SERVED_ROUNDS } else { usize::MAX };
     let route = [Stop::Node(2), Stop::Node(3), Stop::Home];
     let scenario = scenario.along(&route, length.of(2, until_it_ends));
-    // What only passes bytes on has its work done by its shadow, which makes the calls.
+    // An I/O-bound program spends its CPU time in the shadow thread at home, so require no share of it at the guest.
     let works = scenario.load.is_some() || scenario.work == Work::Computes;
     let away_share_min = if works { length.of(0.0, 0.5) } else { 0.0 };
-    // How many moves a short run sees depends on how busy the machine is; one is enough to go wrong.
+    // The number of moves in a short run depends on the machine's load, and one is enough to expose a bug.
     let moves_min = length.of(1, 20);
     let native_time_min = length.of(Duration::ZERO, LONG);
     let expect = Expect { code: traveller.code, native_time_min, moves_min, away_share_min };
@@ -110,7 +110,7 @@ fn print(journey: &Journey) {
     let seconds = |ticks: Ticks| format!("{}+{} ticks", ticks.user, ticks.system);
     println!("{:.1} s natively", journey.native_time.as_secs_f64());
     println!(
-        "{} moves, {:.0} % of the CPU time away (away {}, home {}; user+system)",
+        "{} migrations, {:.0} % of the CPU time away (away {}, home {}; user+system)",
         journey.moves,
         100.0 * journey.away_share(),
         seconds(journey.away_ticks),
@@ -129,11 +129,12 @@ fn chain(error: &dyn std::error::Error) -> String {
 
 const GROUNDS: [Ground; 2] = [Ground::Namespaces, Ground::Containers];
 
-/// Containers take three times as long as namespaces to be made and removed, and differ in little else.
+/// By default only every third program runs in containers: they take three times as long as namespaces to create and
+/// remove, and differ in little else.
 const CONTAINED_EVERY: usize = 3;
 
-/// What a program has to do in full length, when it is left alone.
+/// Minimum native run time of a program in a full run.
 const LONG: Duration = Duration::from_secs(20);
 
-/// Of three moves each.
+/// Number of rounds, of three moves each, for a server in a full run.
 const SERVED_ROUNDS: usize = 20;

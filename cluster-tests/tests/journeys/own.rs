@@ -1,4 +1,4 @@
-//! The self-checking guest programs.
+//! Workloads from homing's own self-checking test programs.
 
 use cluster_tests::check::Scenario;
 use cluster_tests::lab::{LabNode, Program, Work};
@@ -67,7 +67,7 @@ fn goroutines(home: &LabNode, length: Length) -> Scenario {
     scenario(home, GuestProgram::Goroutines, &[length.of("40", "1200")], Work::Computes)
 }
 
-/// A call may be late by what a move of a loaded machine stops it, and not by what it waited before.
+/// A timed call may overrun by the freeze time of a migration on a loaded machine, but must not restart its timeout.
 fn timeouts(home: &LabNode, length: Length) -> Scenario {
     scenario(home, GuestProgram::Timeouts, &[length.of("2", "15"), "1500"], Work::Waits)
 }
@@ -92,7 +92,7 @@ fn readings(home: &LabNode, length: Length) -> Scenario {
     scenario(home, GuestProgram::Readings, &[length.of("25", "250")], Work::Computes)
 }
 
-/// The program exists at home only.
+/// Builds `program`, installs it at home only, and returns its scenario.
 fn scenario(home: &LabNode, program: GuestProgram, args: &[&str], work: Work) -> Scenario {
     let directory = TempDir::new().unwrap();
     let at_home = format!("/tmp/{}", program.name());

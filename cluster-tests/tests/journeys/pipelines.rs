@@ -1,4 +1,4 @@
-//! Any stage of a pipeline is moved, the others stay.
+//! Migrates one stage of a pipeline while the other stages stay at home.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(crate) const TRAVELLERS: &[Traveller] = &[
     },
 ];
 
-/// The first stage gets its input slowly, so that all of them live long enough.
+/// Returns a scenario that migrates the stage `part`. Input is fed slowly, so that all stages run long enough.
 fn pipeline(part: &str, length: Length) -> Scenario {
     Scenario {
         input: inputs::text(length.of(2 << 20, 40 << 20)),

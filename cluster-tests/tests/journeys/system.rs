@@ -1,4 +1,4 @@
-//! Programs of the distribution, as they are installed.
+//! Workloads from unmodified programs of the distribution.
 
 use cluster_tests::check::Scenario;
 use cluster_tests::lab::{LabNode, Program, Work};
@@ -12,11 +12,11 @@ pub(crate) const TRAVELLERS: &[Traveller] = &[
     Traveller { name: "sha256sum", needs: &[], code: 0, scenario: sha256sum },
     Traveller { name: "xz", needs: &["xz"], code: 0, scenario: xz },
     Traveller { name: "gcc", needs: &["gcc"], code: 0, scenario: gcc },
-    Traveller { name: "pestered", needs: &["python3"], code: 0, scenario: pestered },
+    Traveller { name: "signal_flood", needs: &["python3"], code: 0, scenario: pestered },
     Traveller { name: "java", needs: &["java"], code: 0, scenario: java },
 ];
 
-/// Threads, subprocesses, and a file read line by line.
+/// A Python script with threads, subprocesses and a file that is read line by line.
 fn python(_: &LabNode, length: Length) -> Scenario {
     let script = "\
 import hashlib, subprocess, sys, threading
@@ -45,7 +45,7 @@ print(sorted(counts.items()), sorted(results.items()))
     with_file(program, "/tmp/lines", inputs::text(length.of(1 << 20, 10 << 20)))
 }
 
-/// A loop with pipes and command substitution.
+/// A Bash loop with pipes and command substitution.
 fn bash(_: &LabNode, length: Length) -> Scenario {
     let script = "\
 sum=0
@@ -87,7 +87,7 @@ fn xz(_: &LabNode, length: Length) -> Scenario {
     with_file(program, "/tmp/data", inputs::text(length.of(4 << 20, 80 << 20)))
 }
 
-/// The compiler proper is moved: the driver only waits for it.
+/// Migrates the compiler `cc1`, because the `gcc` driver only waits for it.
 fn gcc(_: &LabNode, length: Length) -> Scenario {
     let program = Program::new("gcc").args(&["-O2", "-c", "-o", "/tmp/large.o", "/tmp/large.c"]);
     let mut scenario = with_file(program, "/tmp/large.c", inputs::c_source(length.of(250, 7000)));
@@ -96,7 +96,7 @@ fn gcc(_: &LabNode, length: Length) -> Scenario {
     scenario
 }
 
-/// Signals that it ignores and signals that it handles reach it all the time, also while it waits for nothing.
+/// A program that constantly receives both ignored and handled signals, whether or not it is blocked in a system call.
 fn pestered(_: &LabNode, length: Length) -> Scenario {
     let script = "\
 import os, signal, sys, time
@@ -130,8 +130,8 @@ print(os.waitpid(pest, 0)[1], all(seen.values()))
     Scenario { work: Work::Waits, ..Scenario::new(program) }
 }
 
-/// The compiler runs in the same process, before the program itself. Left to itself it would use a quarter of the
-/// machine's memory before it collects any garbage.
+/// Runs a Java source file, which the same process compiles first. The heap is limited, because the JVM would otherwise
+/// use a quarter of the machine's memory before collecting garbage.
 fn java(_: &LabNode, length: Length) -> Scenario {
     let program = Program::new("java").args(&["-Xmx128m", "/tmp/Threads.java", length.of("30", "4000")]);
     with_file(program, "/tmp/Threads.java", include_bytes!("../../programs/Threads.java").to_vec())

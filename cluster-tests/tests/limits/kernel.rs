@@ -17,7 +17,7 @@ pub(crate) fn debian(ground: Ground) {
     shell(guest, "echo 32768 >/proc/sys/kernel/pid_max");
     lab.start_cluster().unwrap();
 
-    // The larger one is tracked while it is sent.
+    // The larger process has its dirty pages tracked while it is sent.
     for arguments in ["protected 1", "protected 5", "sparse 200"] {
         let mut subject = Subject::start(&lab, arguments);
         for to in ["n2", "home"] {

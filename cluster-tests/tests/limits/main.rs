@@ -1,4 +1,5 @@
-//! Programs at the limits that the manual states, with unusual layouts, and refusals that must come before a move begins.
+//! Programs at the documented limits or with unusual memory layouts, and refusals that must happen before a migration
+//! starts.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod bodies;
@@ -18,11 +19,11 @@ use cluster_tests::support::is_full;
 
 fn main() -> ExitCode {
     let tests = Tests::new()
-        .on(Namespaces, "the_most_threads_move_out_on_and_home", sizes::threads)
-        .on(Namespaces, "threads_that_were_made_away_come_home", sizes::threads_made_away)
-        .on(Namespaces, "hundreds_of_processes_move_together", sizes::family)
-        .on(Namespaces, "an_unlimited_stack_does_not_lengthen_the_return", memory::unlimited_stack)
-        .on(Namespaces, "a_step_lasts_as_long_as_memory_is_sent", memory::slow_network)
+        .on(Namespaces, "a_process_at_the_thread_limit_migrates", sizes::threads)
+        .on(Namespaces, "threads_created_at_a_guest_come_home", sizes::threads_made_away)
+        .on(Namespaces, "hundreds_of_processes_migrate_together", sizes::family)
+        .on(Namespaces, "a_process_with_an_unlimited_stack_is_precopied_home", memory::unlimited_stack)
+        .on(Namespaces, "a_migration_step_does_not_time_out_while_memory_is_sent", memory::slow_network)
         .on(Namespaces, "sparse_memory_stays_sparse", memory::sparse)
         .on(Namespaces, "the_monotonic_clock_does_not_step_back_after_home_has_slept", memory::clock)
         .on(Namespaces, "a_body_has_no_uid_that_sssd_could_give_to_a_person", bodies::uid)
@@ -39,14 +40,14 @@ fn main() -> ExitCode {
             "a_move_that_fails_does_not_wait_for_the_clock_of_home",
             memory::clock_and_failed_moves,
         )
-        .on(Namespaces, "a_family_is_taken_by_one_move_at_a_time", refusals::concurrent)
-        .on(Namespaces, "a_process_that_ends_under_a_move_is_reported_as_ended", refusals::ended);
+        .on(Namespaces, "only_one_migration_of_a_family_runs_at_a_time", refusals::concurrent)
+        .on(Namespaces, "a_process_that_exits_during_a_move_is_reported_as_exited", refusals::ended);
     if !is_full() {
         return tests.run();
     }
     tests
-        .on(Namespaces, "the_most_mappings_move_out_on_and_home", sizes::mappings)
+        .on(Namespaces, "a_process_at_the_mapping_limit_migrates", sizes::mappings)
         .on(Namespaces, "a_user_who_pins_1024_processes_leaves_room_for_others", sizes::pins)
-        .on(Machines(Machine::with(Kernel::ALL[1])), "debians_kernel_is_home_and_guest", kernel::debian)
+        .on(Machines(Machine::with(Kernel::ALL[1])), "debians_kernel_works_as_home_and_guest", kernel::debian)
         .run()
 }

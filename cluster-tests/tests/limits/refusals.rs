@@ -1,4 +1,4 @@
-//! Refusals that come before a move begins, with the true reason.
+//! Migrations that are refused before they start, with the correct reason.
 
 use cluster_tests::lab::{Ground, Lab, Program, Running, User, kill, resume};
 use cluster_tests::support::{PATIENCE, cluster, migrate, wait_for};
@@ -28,7 +28,7 @@ fn start(lab: &Lab, script: &str) -> Running {
     running
 }
 
-/// An agent learns the members of a family only some time after a move has begun, so the wardens must exclude each other.
+/// An agent learns a family's members only after a migration has started, so the wardens must lock each other out.
 pub(crate) fn concurrent(ground: Ground) {
     let lab = Lab::new(ground, 2).unwrap();
     lab.start_distrustful(&[("HOMING_FAIL", "home.to stop:stop")]).unwrap();
@@ -37,7 +37,7 @@ pub(crate) fn concurrent(ground: Ground) {
     let memory = format!("/proc/{}/mem", subject.running.child("limits", PATIENCE).unwrap().pid);
     let is_claimed = || home.run(&["flock", "--nonblock", &memory, "true"]).is_err();
 
-    // This stands for a warden that the agent knows nothing of yet.
+    // This process simulates a warden that the agent does not know about yet.
     let script = "exec 3<$0; flock 3; echo locked; read line";
     let mut rival =
         home.exec(&Program::new("bash").args(&["-c", script, &memory]).user(User::Worker)).unwrap();
@@ -60,11 +60,11 @@ pub(crate) fn ended(ground: Ground) {
     let lab = cluster(ground, 2);
     let home = lab.node(1);
     for round in 0..ROUNDS {
-        // Releasing this much memory keeps the process in its exit for a while.
+        // Releasing this much memory makes the process take a while to exit.
         let subject = Subject::start(&lab, "heap 128");
         let order = home.start_homing(&["move", "--dry-run", &subject.pid().to_string(), "n2"]).unwrap();
         if round % 2 == 1 {
-            wait_for("a warden", || !home.home_wardens().is_empty() || order.whole().has_ended());
+            wait_for("the home warden to start", || !home.home_wardens().is_empty() || order.whole().has_ended());
         }
         kill(subject.running.outer_pid());
         let finished = order.finish(PATIENCE).unwrap();

@@ -1,4 +1,4 @@
-//! The largest programs that may move, and the smallest that may not.
+//! Programs exactly at a size limit migrate, and programs just above it are refused.
 
 use cluster_tests::lab::{Ground, Program, User, homing};
 use cluster_tests::support::{PATIENCE, cluster, migrate, times, wait_for};
@@ -22,7 +22,7 @@ fn at_the_limit(ground: Ground, kind: &str, most: u32, refusal: &str) {
     assert_refused(&lab, subject.pid(), refusal);
 }
 
-/// Their image exceeds one message.
+/// The process image with these threads does not fit in one message.
 pub(crate) fn threads_made_away(ground: Ground) {
     let lab = cluster(ground, 2);
     let mut subject = Subject::start(&lab, "threads 400 later");

@@ -1,4 +1,4 @@
-//! The program `limits.c`, run by an ordinary user at `n1`.
+//! Runs the test program `limits.c` as an ordinary user at `n1`.
 
 use std::io::Write;
 use std::process::ChildStdin;
@@ -18,7 +18,7 @@ impl Subject {
         Subject::start_after(lab, ":", arguments)
     }
 
-    /// Starts it after a shell command, and waits until it is ready.
+    /// Runs a shell command, starts the program in the same shell, and waits until it is ready.
     pub(crate) fn start_after(lab: &Lab, command: &str, arguments: &str) -> Subject {
         let home = lab.node(1);
         if home.run(&["test", "-e", PATH]).is_err() {
@@ -41,10 +41,10 @@ impl Subject {
         self.next_line()
     }
 
-    /// Moves it and has it check itself there.
+    /// Migrates the program and has it run its self-check there.
     pub(crate) fn go(&mut self, lab: &Lab, to: &str) {
         migrate(lab, self.pid(), to);
-        assert_eq!(self.ask("check"), "ok", "at {to}");
+        assert_eq!(self.ask("check"), "ok", "self-check failed at {to}");
     }
 
     fn next_line(&mut self) -> String {
@@ -56,7 +56,7 @@ impl Subject {
     }
 }
 
-/// Asserts that `move`, its dry run and `why` all name this reason, and that the first two refuse.
+/// Asserts that `move` and its dry run are refused, and that they and `why` all give this reason.
 pub(crate) fn assert_refused(lab: &Lab, pid: u32, reason: &str) {
     let (home, pid) = (lab.node(1), pid.to_string());
     for command in [&["move", "--dry-run", &pid, "n2"][..], &["move", &pid, "n2"]] {
@@ -75,11 +75,11 @@ pub(crate) fn assert_refused(lab: &Lab, pid: u32, reason: &str) {
 /// Waits until `HOMING_FAIL` has suspended a home warden.
 pub(crate) fn suspended_warden(home: &LabNode) -> u32 {
     let find = || home.home_wardens().into_iter().find(|warden| is_suspended(*warden));
-    wait_for("a warden that is about to stop the family", || find().is_some());
+    wait_for("the home warden to pause before freezing the family", || find().is_some());
     find().unwrap()
 }
 
 const PATH: &str = "/tmp/limits";
 
-/// Exit code: it cannot move now.
+/// Exit code of `homing move` when the migration is refused.
 const REFUSED: i32 = 6;

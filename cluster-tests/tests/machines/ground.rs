@@ -1,4 +1,4 @@
-//! An emulated machine is a node like others.
+//! An emulated machine works like any other lab node.
 
 use std::time::Duration;
 
@@ -6,16 +6,16 @@ use cluster_tests::lab::machines::Kernel;
 use cluster_tests::lab::{Ground, Lab, LabNode, NAME_PORT, Program, User, homing};
 use cluster_tests::support::PATIENCE;
 
-/// It has the kernel that was asked for, files of its own, and runs programs as they are to be run.
+/// The machine runs the requested kernel, has its own files, and runs programs with the requested user and environment.
 pub(crate) fn a_machine_is_a_node(ground: Ground) {
-    let Ground::Machines(machine) = ground else { panic!("{ground:?} is no machine") };
+    let Ground::Machines(machine) = ground else { panic!("{ground:?} is not an emulated machine") };
     let lab = Lab::new(ground, 1).unwrap();
     let node = lab.node(1);
     let release = node.run(&["uname", "-nr"]).unwrap().text();
     assert!(release.starts_with(&format!("n1 {}.", machine.kernel.version())), "{release}");
     node.write_file("/tmp/only-here", b"data of n1").unwrap();
     assert_eq!(node.read_file("/tmp/only-here").unwrap(), b"data of n1");
-    assert!(!std::path::Path::new("/tmp/only-here").exists(), "a machine's files are its own");
+    assert!(!std::path::Path::new("/tmp/only-here").exists(), "a machine's files should not be visible on the host");
 
     let shell = |script: &str| Program::new("sh").args(&["-c", script]);
     for (user, id) in [(User::Root, "0"), (User::Worker, "1000")] {
@@ -28,7 +28,7 @@ pub(crate) fn a_machine_is_a_node(ground: Ground) {
     assert_eq!(node.run(&["bash", "-c", &ask]).unwrap().text(), "n1");
     let mut cat = node.exec(&Program::new("cat")).unwrap();
     let name = node.run(&["cat", &format!("/proc/{}/comm", cat.pid())]).unwrap().text();
-    assert_eq!(name, "cat", "the pid is the one at the node");
+    assert_eq!(name, "cat", "`pid` should be the PID on the machine");
     cat.feed(vec![b'x'; 1 << 20], Duration::ZERO);
     assert_eq!(cat.finish(PATIENCE).unwrap().output.len(), 1 << 20);
 
@@ -36,11 +36,11 @@ pub(crate) fn a_machine_is_a_node(ground: Ground) {
         the_first_command_works(node);
     }
 
-    // What nobody waits for any more ends.
+    // Dropping a program's handle kills the program.
     let sleeper = node.exec(&Program::new("sleep").args(&["1000"])).unwrap();
     let is_there = format!("/proc/{}", sleeper.pid());
     drop(sleeper);
-    cluster_tests::support::wait_for("the end of a program", || {
+    cluster_tests::support::wait_for("the dropped program to exit", || {
         node.run(&["test", "-e", &is_there]).is_err()
     });
     let traces = lab.traces().unwrap();
@@ -48,19 +48,19 @@ pub(crate) fn a_machine_is_a_node(ground: Ground) {
     assert_eq!(traces.left_after(PATIENCE), [""; 0]);
 }
 
-/// As a new user types it on a Debian 12, but without a terminal, and with the time that an emulated machine needs.
+/// Runs the demo as a new user would on Debian 12, but without a terminal and with timeouts for an emulated machine.
 fn the_first_command_works(node: &LabNode) {
     let homing = homing().unwrap().display().to_string();
     let demo = ["-c", "exec \"$0\" dev --nodes 3 --demo --for 10m 2>&1", &homing];
     let demo = node.exec(&Program::new("sh").args(&demo).user(User::Root)).unwrap();
     let has_moved = |said: &[u8]| String::from_utf8_lossy(said).contains(" perl: moved n1 -> ");
     if demo.wait_for_output(3 * PATIENCE, has_moved).is_err() {
-        panic!("the demo has said {}", String::from_utf8_lossy(&demo.output_so_far()));
+        panic!("the demo migrated no process; its output: {}", String::from_utf8_lossy(&demo.output_so_far()));
     }
     node.run(&["kill", "-INT", &demo.pid().to_string()]).unwrap();
     let has_stopped = |said: &[u8]| String::from_utf8_lossy(said).contains("as a sieve confirms");
     if demo.wait_for_output(2 * PATIENCE, has_stopped).is_err() {
-        panic!("the demo goes on: {}", String::from_utf8_lossy(&demo.output_so_far()));
+        panic!("the demo did not stop after SIGINT: {}", String::from_utf8_lossy(&demo.output_so_far()));
     }
     let finished = demo.finish(PATIENCE).unwrap();
     println!("{}", finished.text());

@@ -1,4 +1,4 @@
-//! Programs that travel between two kinds of machines.
+//! Migrates programs between two kinds of machine.
 
 use std::fs;
 use std::path::Path;
@@ -10,14 +10,14 @@ use cluster_tests::programs::LinesProgram;
 use cluster_tests::support::{migrate, times, wait_for};
 use tempfile::TempDir;
 
-/// Each of these programs leaves its `home` for a `guest`, goes on to a node with this machine's kernel, and returns.
+/// Migrates each program from `home` to `guest`, then to a node with the host's kernel, and back home.
 pub(crate) fn between(home: Ground, guest: Ground, programs: &[LinesProgram]) {
     let lab = Lab::mixed(&[home, guest, Ground::Namespaces]).unwrap();
     lab.start_cluster().unwrap();
     travel(&lab, programs);
 }
 
-/// The same in a cluster in which one node has another version, as home and as a guest.
+/// Migrates programs in a cluster in which first the home, then the guest runs another version of homing.
 pub(crate) fn with_another_version(program: &Path) {
     let shared = lab::programs().unwrap().join("lab-another-version");
     fs::copy(program, &shared).unwrap();
@@ -26,7 +26,7 @@ pub(crate) fn with_another_version(program: &Path) {
         lab.node(number).play_version(shared.clone());
         lab.start_cluster().unwrap();
         travel(&lab, &[LinesProgram::Clock, LinesProgram::Threads, LinesProgram::Pipes]);
-        // Calls that one version makes at home and the other one at the guest.
+        // One version executes these system calls at home, the other at the guest.
         let script = "import os, resource; print(flush=True); input(); \
                       os.sched_getaffinity(0), os.sched_getscheduler(0), os.times(), resource.getrusage(-1)";
         let mut asking = lab.node(1).exec(&Program::new("python3").args(&["-c", script])).unwrap();
@@ -65,12 +65,12 @@ impl Traveller<'_> {
         let at_home = format!("/tmp/{}", program.file());
         home.install(&file, &at_home).unwrap();
         home.run(&["rm", "-f", ENOUGH]).unwrap();
-        // The machines have different processors.
+        // The machines have different CPUs.
         let run = Program::new(home.program().unwrap()).args(&["run", "--cpu-baseline", "x86-64-v2", "--"]);
         let run = program.interpreter().into_iter().fold(run, |run, interpreter| run.args(&[interpreter]));
         let run = run.args(&[&at_home, LINES_MAX, ENOUGH]).user(User::Worker);
         let traveller = Traveller { lab, program, file, running: home.exec(&run).unwrap() };
-        traveller.writes_more("at first");
+        traveller.writes_more("before the first migration");
         traveller
     }
 
@@ -80,37 +80,37 @@ impl Traveller<'_> {
         let moved = self.lab.node(1).homing(&["move", &pid.to_string(), to]).unwrap();
         let said = String::from_utf8_lossy(&moved.errors).into_owned();
         if moved.code != 0 {
-            self.fail(&format!("to {to}: code {}, {said}", moved.code));
+            self.fail(&format!("failed to migrate to {to}: exit code {}, {said}", moved.code));
         }
-        // What is left where it was ends when that has heard of it.
-        wait_for(&format!("no body of {} but at {to}", self.program.file()), || {
+        // The old body exits only after its warden has learned of the move.
+        wait_for(&format!("{} to have a body only at {to}", self.program.file()), || {
             self.lab.nodes()[1..].iter().all(|node| has_body(node, pid) == (node.name() == to))
         });
         println!("{} is at {to}: {}", self.program.file(), moved.text());
         self.writes_more(to);
     }
 
-    /// Wherever it is now.
+    /// Waits until the program has written more lines.
     fn writes_more(&self, place: &str) {
         let lines = |output: &[u8]| output.iter().filter(|&&byte| byte == b'\n').count();
         let enough = lines(&self.running.output_so_far()) + LINES_PER_STAY;
         if self.running.wait_for_output(PATIENCE, |output| lines(output) >= enough).is_err() {
             let written = lines(&self.running.output_so_far());
-            self.fail(&format!("{place}: {written} lines where {enough} were expected"));
+            self.fail(&format!("stalled ({place}): wrote {written} lines, expected {enough}"));
         }
     }
 
-    /// How many lines it has written, all of them right.
+    /// Stops the program, asserts that its output matches a native run, and returns the number of lines.
     fn ends_well(self) -> usize {
         self.lab.node(1).write_file(ENOUGH, b"").unwrap();
         let finished = self.running.finish(PATIENCE).unwrap();
         let errors = String::from_utf8_lossy(&finished.errors);
         assert_eq!(finished.code, 0, "{}: {errors}", self.program.file());
-        // And one that says the end.
+        // Do not count the final `end` line.
         let lines = finished.output.iter().filter(|&&byte| byte == b'\n').count().saturating_sub(1);
         let native = self.program.native(&self.file, lines).unwrap();
         if let Some(difference) = Difference::between(&native, &finished.output) {
-            panic!("{} wrote something else than natively: {difference}", self.program.file());
+            panic!("the output of {} differs from the native run: {difference}", self.program.file());
         }
         lines
     }
@@ -123,20 +123,20 @@ impl Traveller<'_> {
     }
 }
 
-/// Whether a process of a namespace below the node's own has that number there.
+/// Returns whether a process in a nested PID namespace of the node has this PID there.
 fn has_body(node: &LabNode, pid: u32) -> bool {
     let number = format!("^NSpid:.*[[:space:]][0-9]+[[:space:]]{pid}$");
     let looks = format!("grep -qsE '{number}' /proc/[0-9]*/status");
     node.run(&["sh", "-c", &looks]).is_ok()
 }
 
-/// The program ends when it is there.
+/// File whose creation stops the program.
 const ENOUGH: &str = "/tmp/enough";
 
-/// It ends by itself when nobody tells it.
+/// Number of lines after which the program exits even without the stop file.
 const LINES_MAX: &str = "10000000";
 
 const LINES_PER_STAY: usize = 2;
 
-/// An emulated machine takes its time, and shares processors with the others.
+/// Generous timeout: emulated machines are slow and share the host's CPUs.
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -1,7 +1,7 @@
-//! Machines with kernels of their own, and programs that go out, on and home between them while they work.
+//! Emulated machines with their own kernels, and programs that migrate between them while they work.
 //!
-//! `HOMING_FULL=1` takes every kernel with every processor and moves each program 20 times; nextest's profile `full` has the
-//! patience for it.
+//! `HOMING_FULL=1` combines every kernel with every CPU model and migrates each program 20 times; use nextest's `full`
+//! profile for its longer timeouts.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod ground;
@@ -19,21 +19,21 @@ use cluster_tests::support::is_full;
 fn main() -> ExitCode {
     let new = Ground::Machines(Machine::with(Kernel::ALL[1]));
     let tests = Kernel::ALL.into_iter().fold(Tests::new(), |tests, kernel| {
-        let name = format!("linux_{}_is_a_node", kernel.version().replace('.', "_"));
+        let name = format!("linux_{}_works_as_a_node", kernel.version().replace('.', "_"));
         tests.on(Ground::Machines(Machine::with(kernel)), &name, ground::a_machine_is_a_node)
     });
     let pairs = if is_full() { all_pairs() } else { two_pairs() };
-    // Without all the time in the world, each program goes between two machines.
+    // To save time, a short run gives each pair of machines half of the programs.
     let all: &'static [LinesProgram] = &LinesProgram::ALL;
     let (first, others) = all.split_at(all.len() / 2);
     let shares = if is_full() { [all; 2] } else { [first, others] };
     let pairs = pairs.into_iter().zip(shares.into_iter().cycle());
     let tests = pairs.fold(tests, |tests, ([home, guest], programs)| {
-        let name = format!("from_{}_to_{}", name(home), name(guest));
+        let name = format!("programs_migrate_from_{}_to_{}", name(home), name(guest));
         tests.on(new, &name, move |_| journey::between(home, guest, programs))
     });
     let tests = match std::env::var_os(ANOTHER_VERSION) {
-        Some(program) => tests.on(Ground::Namespaces, "with_another_version", move |_| {
+        Some(program) => tests.on(Ground::Namespaces, "programs_migrate_with_another_version", move |_| {
             journey::with_another_version(program.as_ref());
         }),
         None => tests,
@@ -49,10 +49,10 @@ fn main() -> ExitCode {
     tests.on(with_systemd, "guests_of_another_version_outlive_an_upgrade_under_systemd", upgrade).run()
 }
 
-/// Names a `homing` of another version: of the last release, before a new one.
+/// Environment variable with the path of another `homing` version, typically the previous release.
 const ANOTHER_VERSION: &str = "HOMING_ANOTHER_VERSION";
 
-/// Each kernel has programs of its own away, and others' as a guest.
+/// Returns two pairs of machines in which each kernel is once the home and once the guest.
 fn two_pairs() -> Vec<[Ground; 2]> {
     let [old, new] = Kernel::ALL.map(Machine::with);
     vec![
@@ -61,7 +61,7 @@ fn two_pairs() -> Vec<[Ground; 2]> {
     ]
 }
 
-/// Each with each other one, in both directions.
+/// Returns all ordered pairs of different backends.
 fn all_pairs() -> Vec<[Ground; 2]> {
     let mut grounds = vec![Ground::Namespaces];
     for kernel in Kernel::ALL {
@@ -73,7 +73,7 @@ fn all_pairs() -> Vec<[Ground; 2]> {
     pairs.filter(|[home, guest]| home != guest).collect()
 }
 
-/// For the name of a test.
+/// Describes a backend for use in a test name.
 fn name(ground: Ground) -> String {
     let Ground::Machines(Machine { kernel, processor, has_vdso, .. }) = ground else {
         return "this_kernel".into();

@@ -1,4 +1,4 @@
-//! Programs that work and end.
+//! Batch programs, which run to completion.
 
 use super::Job;
 
@@ -255,7 +255,8 @@ done"#,
     Job::new("python", &["python3"], include_str!("python.sh")),
 ];
 
-/// Before a move, and after one.
+/// The messages for a shared writable file mapping: as a refusal before a migration, and as a reason to come home after
+/// one.
 pub(crate) const MAPPED_FILE: &[&str] =
     &["writable memory shared with a file", "mmap of a shared writable file"];
 

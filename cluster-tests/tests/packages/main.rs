@@ -1,8 +1,9 @@
-//! Programs as a distribution packages them, each at a real job, moved at any moment of it: they write what they write natively.
+//! Programs from distribution packages do real work, are migrated at random moments, and must print the same output as
+//! natively.
 //!
-//! Ordinarily a few of them get a few orders to move. With `HOMING_FULL=1`, for which `cluster-tests/run` installs all of them, each
-//! job is run until it has had twenty, and prints its refusals and homecomings. `HOMING_SEED` repeats a run's moments, and
-//! `HOMING_AMOUNT=8` gives each job eight times as much to do.
+//! By default a few programs get a few `move` commands. With `HOMING_FULL=1`, for which `cluster-tests/run` installs
+//! all packages, each job is rerun until it has had twenty, and prints its refusals and returns home. `HOMING_SEED`
+//! reproduces a run's timing, and `HOMING_AMOUNT=8` gives each job eight times as much work.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod jobs;
@@ -17,23 +18,23 @@ use cluster_tests::harness::Tests;
 use cluster_tests::lab::{Ground, Lab, Program, Running};
 use cluster_tests::support::{Chance, cluster, homecomings, is_full, times, try_to_migrate, wait_for};
 
-/// A job for a program of a package.
+/// A workload for a packaged program.
 pub(crate) struct Job {
     name: &'static str,
-    /// Programs of the package, and of others, that it takes.
+    /// Programs that must be installed.
     needs: &'static [&'static str],
-    /// For bash, in a directory of its own, before it is started.
+    /// Bash script that prepares the job's private directory.
     prepare: &'static str,
-    /// For bash; `$N` says how much is to be done.
+    /// Bash script of the job; `$N` scales the amount of work.
     run: &'static str,
-    /// The process that is moved, if not all of the job: its name, or the path of a file that gets its pid.
+    /// The process to migrate, if not the whole job: its name, or the path of a file that receives its PID.
     part: Option<&'static str>,
-    /// What it may be refused for, or come home for, depending on the moments of the orders.
+    /// Acceptable reasons for a refusal or a return home, which depend on the timing of the moves.
     stays: &'static [&'static str],
 }
 
 impl Job {
-    /// One that is moved as a whole, and stays away.
+    /// Creates a job that migrates as a whole and must stay away.
     const fn new(name: &'static str, needs: &'static [&'static str], run: &'static str) -> Job {
         Job { name, needs, prepare: "", run, part: None, stays: &[] }
     }
@@ -55,13 +56,13 @@ fn main() -> ExitCode {
 fn do_as_natively(ground: Ground, job: &Job) {
     let lab = cluster(ground, 3);
     let (native, _) = play(&lab, job, None);
-    assert!(!native.1.is_empty(), "natively it has written nothing");
+    assert!(!native.1.is_empty(), "the native run printed nothing");
     let (mut chance, mut said, wanted) = (Chance::new(), Vec::new(), times(SHORT_ORDERS, FULL_ORDERS));
     for run in 0.. {
-        assert!(run < FULL_ORDERS, "it ends too soon: {} orders in {run} runs", said.len());
+        assert!(run < FULL_ORDERS, "the job exits too soon: only {} moves in {run} runs", said.len());
         let (moved, orders) = play(&lab, job, Some((chance.split(), wanted - said.len())));
-        assert_eq!(moved.0, native.0, "exit codes; {}", moved.1);
-        assert_eq!(lines_apart(&native.1, &moved.1), None, "output");
+        assert_eq!(moved.0, native.0, "the exit code differs from the native run; output: {}", moved.1);
+        assert_eq!(lines_apart(&native.1, &moved.1), None, "the output differs from the native run");
         said.extend(orders);
         if said.len() == wanted {
             break;
@@ -69,20 +70,20 @@ fn do_as_natively(ground: Ground, job: &Job) {
     }
     let homecomings = homecomings(&lab);
     let refused: Vec<String> = said.into_iter().filter_map(Result::err).collect();
-    println!("{}: {wanted} orders, {} refused, homecomings {homecomings:?}", job.name, refused.len());
+    println!("{}: {wanted} moves, {} refused, came home for {homecomings:?}", job.name, refused.len());
     refused.iter().for_each(|reason| println!("  {}", reason.trim().replace('\n', " ")));
     for reason in refused.iter().chain(&homecomings) {
         assert!(reason.matches("cannot move").count() <= 1, "{reason}");
-        // An order may meet it on its way home.
+        // A move may be refused because the program is on its way home.
         let is_returning = !homecomings.is_empty() && reason.contains("busy: moving");
         assert!(
             is_returning || job.stays.iter().any(|known| reason.contains(known)),
-            "it did not stay away: {reason}"
+            "unexpected refusal or return home: {reason}"
         );
     }
 }
 
-/// The first line that is not the same in both.
+/// Returns the first pair of lines that differ.
 fn lines_apart<'a>(one: &'a str, other: &'a str) -> Option<(Option<&'a str>, Option<&'a str>)> {
     let (mut one, mut other) = (one.lines(), other.lines());
     loop {
@@ -96,7 +97,7 @@ fn lines_apart<'a>(one: &'a str, other: &'a str) -> Option<(Option<&'a str>, Opt
 
 type Order = Result<(), String>;
 
-/// Runs a job to its end, and says what became of each order to move.
+/// Runs a job to completion. Returns its exit code and output, and the result of each move.
 fn play(lab: &Lab, job: &Job, chance: Option<(Chance, usize)>) -> ((i32, String), Vec<Order>) {
     prepare(lab, job);
     let mut running = start(lab, job.run);
@@ -129,12 +130,12 @@ fn order(lab: &Lab, job: &Job, running: &mut Running, (mut chance, count): (Chan
         Some(name) => running.child(name, limit()).unwrap().pid,
         None => running.pid(),
     };
-    // A process that has ended has no program.
+    // An exited process has no `exe` link.
     let has_ended = || home.run(&["readlink", &format!("/proc/{pid}/exe")]).is_err();
     let (mut at, mut orders) = (0, Vec::new());
     while orders.len() < count {
         thread::sleep(PAUSE_MAX.mul_f64(chance.part()));
-        // Any of the others.
+        // Pick any node other than the current one.
         let to = (at + 1 + chance.below(PLACES.len() - 1)) % PLACES.len();
         let order = try_to_migrate(lab, pid, PLACES[to]);
         if order.is_err() && has_ended() || running.has_ended().unwrap() {
@@ -154,8 +155,8 @@ const VARIABLES: &str = "LC_ALL=C HOME=/tmp/job PATH=/usr/sbin:/usr/bin";
 const PLACES: [&str; 3] = ["home", "n2", "n3"];
 const SHORT_ORDERS: usize = 3;
 const FULL_ORDERS: usize = 20;
-/// Between two orders.
+/// Maximum pause between two moves.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
-/// Those whose packages the other tests need, too.
+/// Jobs of the short run: those whose packages other tests need anyway.
 const SHORT: [&str; 5] = ["java", "make", "python", "redis", "tmux"];
 const LIMITS: [Duration; 2] = [Duration::from_secs(150), Duration::from_secs(500)];

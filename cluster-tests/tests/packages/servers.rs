@@ -1,4 +1,4 @@
-//! Programs that serve others, who stay at home and check what they get.
+//! Servers whose clients stay at home and check the replies.
 
 use super::Job;
 
@@ -74,7 +74,7 @@ $ask t -e 'checksum table a; check table a'; $ask -e shutdown; wait"#,
         stays: AT_SHUTDOWN,
         ..Job::new("postgres", &["pgbench", "psql"], PGBENCH)
     },
-    // One connection is named, and takes the server along.
+    // Migrating one backend process takes the whole server along.
     Job {
         prepare: INITDB,
         part: Some("/tmp/job/backend"),
@@ -139,13 +139,13 @@ tmux -S socket capture-pane -p -S -500 | grep -c '^[0-9]*$'; tmux -S socket capt
     },
 ];
 
-/// The last thing that the server does.
+/// PostgreSQL may come home for `shmdt`, which it calls while shutting down.
 const AT_SHUTDOWN: &[&str] = &["shmdt"];
 
 const INITDB: &str =
     "PATH=$PATH:$(echo /usr/lib/postgresql/*/bin) initdb --no-sync -D data -U worker -A trust";
 
-/// The files `server` and `backend` name processes once the server is up.
+/// A pgbench script. Once the server is up, the files `server` and `backend` hold the PIDs to migrate.
 const PGBENCH: &str = r#"
 PATH=$PATH:$(echo /usr/lib/postgresql/*/bin); to='-h /tmp/job -U worker'
 postgres -D data -k /tmp/job -c listen_addresses= -c autovacuum=off 2> log & until createdb $to t 2> /dev/null; do sleep 0.1; done

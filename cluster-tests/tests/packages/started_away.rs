@@ -1,4 +1,5 @@
-//! Programs that are started while their shell is away, so that all they do at start-up happens at a guest. None may come home.
+//! Programs that are started while their shell is away, so that all their initialization runs at a guest. None may come
+//! home.
 
 use std::io::Write;
 
@@ -70,7 +71,7 @@ pub(crate) fn stays_away(ground: Ground, job: &Job) {
     let lab = cluster(ground, 2);
     prepare(&lab, job);
     let native = run(&lab, job, false);
-    assert!(!native.is_empty(), "natively it has written nothing");
+    assert!(!native.is_empty(), "the native run printed nothing");
     assert_eq!(run(&lab, job, true), native);
     assert_eq!(homecomings(&lab), [""; 0]);
 }

@@ -1,4 +1,4 @@
-//! Connections that wait for a server, or for a place at a relay.
+//! Connections that wait for a server to accept them, or for capacity at a relay.
 
 use std::io::Write;
 
@@ -7,8 +7,8 @@ use crate::ground::{
 };
 use crate::users::STRANGER;
 
-/// The clients have gone before the server accepts the first of them. Those of n2 exceed the limit of their own relay, and
-/// those of n3 that of home's.
+/// The clients exit before the server accepts any of them. The clients at n2 exceed their own relay's limit, and those
+/// at n3 the limit of home's relay.
 pub(crate) fn nothing_accepted_is_lost() {
     let lab = lab(3);
     let mut server = start(lab.node(1), "exec python3 /tmp/backlog.py collect $P/n1/worker/notes 2500");
@@ -40,6 +40,6 @@ pub(crate) fn replaced_by_rename() {
         let before = mirror();
         writeln!(server.stdin().unwrap()).unwrap();
         output(lab.node(2), &format!("python3 /tmp/backlog.py follow $P/{port} 20"));
-        assert_eq!(mirror(), before, "a new mirror resets the connections that wait at the former one");
+        assert_eq!(mirror(), before, "the mirror was recreated, which resets the connections waiting at the old one");
     });
 }

@@ -1,4 +1,4 @@
-//! The cases of `programs/ports` in each placement, and the examples.
+//! Runs the test cases of `programs/ports` in each placement, and the example programs.
 
 use std::fs;
 use std::io::Write;
@@ -8,14 +8,14 @@ use cluster_tests::support::{Chance, PATIENCE, homecomings, is_full, times, wait
 
 use crate::ground::{await_port, await_word, end, for_both, lab, output, own, said, send_to, source, start};
 
-/// Where server, client and third have their homes, and where the first two are sent.
+/// The homes of the server, the client and the third process, and the guests that the first two migrate to.
 struct Placement {
     name: &'static str,
     homes: [usize; 3],
     away: [Option<&'static str>; 2],
 }
 
-/// The name of each case with that of its file.
+/// Returns the file and name of every case.
 pub(crate) fn all() -> Vec<(&'static str, String)> {
     let of_file = |file| {
         let text = fs::read_to_string(source(&format!("cluster-tests/programs/ports/{file}.py"))).unwrap();
@@ -26,7 +26,7 @@ pub(crate) fn all() -> Vec<(&'static str, String)> {
     ["sockets", "rights", "queues"].into_iter().flat_map(of_file).collect()
 }
 
-/// One case of a file; all if its name is empty.
+/// Runs one case of a file, or all of its cases if `case` is empty.
 pub(crate) fn play(file: &str, case: &str) {
     let lab = lab(3);
     for_both(|user| {
@@ -41,12 +41,12 @@ pub(crate) fn play(file: &str, case: &str) {
         }
     });
     assert_eq!(homecomings(&lab), [""; 0]);
-    // One that had kept any connection or right would go on.
+    // A relay that had leaked a connection or a passed descriptor would keep running.
     for_both(|_| lab.nodes().iter().for_each(|node| drop(output(node, "rm -f $P/home/$USER/*"))));
-    wait_for("the end of the relays", || lab.nodes().iter().all(|node| node.relay_pid().is_none()));
+    wait_for("the relays to exit", || lab.nodes().iter().all(|node| node.relay_pid().is_none()));
 }
 
-/// These cases have pipes, and rely on the order of different connections, so both programs have one home.
+/// These cases use pipes and rely on the order of different connections, so both programs have the same home.
 pub(crate) fn play_ways() {
     let lab = lab(3);
     let placements = [
@@ -88,7 +88,7 @@ fn play_in(lab: &Lab, (file, case): (&str, &str), Placement { name, homes, away 
             let role = chance.below(2);
             send_to(lab.node(homes[role]), &roles[role], ["n1", "n2", "n3"][chance.below(3)]);
         }
-        // The others are looked at when this is over.
+        // Wait for this process only; the others are checked in the next iteration.
         let _ =
             busy.wait_for_output(std::time::Duration::from_millis(20), |output| output.ends_with(b"done\n"));
     }
@@ -128,19 +128,19 @@ const PLACEMENTS: [Placement; 7] = [
     Placement { name: "one-guest", homes: APART, away: [Some("n3"), Some("n3")] },
 ];
 
-/// With the feature that each is about, and what it prints.
+/// The feature that each example shows, the example's name, and its expected output.
 pub(crate) const EXAMPLES: [(&str, &str, &str); 6] = [
     (
-        "ma1",
+        "descriptor_passing",
         "mach",
         "full: aborted\nroom: notified\ndisk got seek\nno senders: disk\nno senders: tape\ndead port",
     ),
-    ("v1", "v", "ONE queued\nTWO forwarded\nunix_ms"),
-    ("am1", "amoeba", "a file\nnot allowed\nforged or revoked\nforged or revoked"),
-    ("mo1", "mosix", "328350 through home\n328350 direct"),
-    ("sp1", "sprite", "67108864 bytes, 8d2b400f\n1 bytes, 84b12bae\n25"),
+    ("message_forwarding", "v", "ONE queued\nTWO forwarded\nunix_ms"),
+    ("capabilities", "amoeba", "a file\nnot allowed\nforged or revoked\nforged or revoked"),
+    ("direct_channels", "mosix", "328350 through home\n328350 direct"),
+    ("large_calls", "sprite", "67108864 bytes, 8d2b400f\n1 bytes, 84b12bae\n25"),
     (
-        "ch1",
+        "movable_links",
         "charlotte",
         "over the link that moved\ncancelled: the token was not used\ntoo late: the token was taken",
     ),

@@ -1,4 +1,4 @@
-//! Clients as a distribution packages them, and those that come with homing.
+//! Port clients from distribution packages, and the client libraries that ship with homing.
 
 use std::fs;
 use std::path::Path;
@@ -9,25 +9,26 @@ use cluster_tests::support::{times, wait_for};
 
 use crate::ground::{await_port, compile_numbers, end, for_both, lab, output, own, send_to, source, start};
 
-/// Scripts for bash; the server's home is n1.
+/// Bash scripts for a server, whose home is n1, and for its clients.
 pub(crate) struct Service {
     server: &'static str,
-    /// Below the user's directory.
+    /// Socket path, relative to the user's port directory.
     socket: &'static str,
-    /// With what it prints.
+    /// A small request and its expected output.
     small: (&'static str, &'static str),
-    /// Fetches 50 MB.
+    /// A request that fetches 50 MB.
     large: &'static str,
 }
 
-/// A client is served while its server moves, and fails when either relay is killed in the middle of a reply.
+/// Asserts that a client is served while its server migrates, and gets an error if either relay is killed in the middle
+/// of a reply.
 pub(crate) fn all_or_an_error(Service { server, socket, small: (small, expected), large }: &Service) {
     let lab = lab(2);
     let (home, other) = (lab.node(1), lab.node(2));
     let server = start(home, server);
     let is_served = || end(start(other, small)) == (0, (*expected).to_owned());
     await_port(other, &format!("n1/worker/{socket}"));
-    wait_for("the server", is_served);
+    wait_for("the server to reply", is_served);
     for to in ["n2", "home"] {
         let client = start(other, small);
         send_to(home, &server, to);
@@ -35,17 +36,17 @@ pub(crate) fn all_or_an_error(Service { server, socket, small: (small, expected)
     }
     output(other, &format!("{large} > /dev/null"));
     for victim in [other, home] {
-        // The link carries 5 MB and no more, so that the reply stands in its middle.
+        // Drop everything after 5 MB, so that the reply stalls partway.
         let quota = "table inet quota5 { chain in { type filter hook input priority 0; udp dport 7750-8749 quota over 5 mbytes drop; }; }";
         other.run(&["nft", quota]).unwrap();
         let (before, client) = (received_bytes(other), start(other, &format!("{large} > /dev/null")));
-        wait_for("a part of the reply", || received_bytes(other) > before + 4_000_000);
+        wait_for("part of the reply to arrive", || received_bytes(other) > before + 4_000_000);
         kill(victim.relay_pid().unwrap());
         other.run(&["nft", "delete table inet quota5"]).unwrap();
         let (code, said) = end(client);
         assert_ne!(code, 0, "{said}");
         println!("{code}: {}", said.lines().next().unwrap_or_default());
-        wait_for("the next relay", is_served);
+        wait_for("the relay to restart", is_served);
     }
 }
 
@@ -76,7 +77,7 @@ fn call_between_languages(lab: &Lab) {
     assert!(said.starts_with("100000") && said.ends_with("Refused: grep: exit status: 1"), "{said}");
 }
 
-/// The example is no member of the workspace, so it is checked here, too.
+/// The example is not a workspace member, so this test also checks its formatting and lints.
 pub(crate) fn stubs() {
     let (example, target) =
         (source("clients/examples/grpc"), Path::new(env!("CARGO_TARGET_TMPDIR")).join("grpc"));
@@ -86,7 +87,7 @@ pub(crate) fn stubs() {
             .current_dir(&example)
             .env("CARGO_TARGET_DIR", &target)
             .status();
-        assert!(done.unwrap().success(), "cargo {words}");
+        assert!(done.unwrap().success(), "`cargo {words}` failed");
     }
     let lab = lab(2);
     let (home, other) = (lab.node(1), lab.node(2));
@@ -110,7 +111,7 @@ pub(crate) const REDIS: Service = Service {
     large: "redis-cli -s $P/n1/worker/cache eval 'return string.rep(string.rep(\"x\", 5000), 10000)' 0",
 };
 
-/// Its replies have no length, so only a reset tells that one is cut.
+/// An HTTP server whose replies have no length header, so only a connection reset reveals truncation.
 pub(crate) const CURL: Service = Service {
     server: r#"exec python3 -c "
 import socketserver

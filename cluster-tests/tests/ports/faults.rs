@@ -1,4 +1,4 @@
-//! Connections while relays, agents and links fail.
+//! Port connections while relays, agents and links fail.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,7 +35,7 @@ pub(crate) fn refusals() {
     });
 }
 
-/// A connection of n2 to n1 goes to n3, and then needs n2 no more.
+/// A connection from n2 to n1 is passed to a process at n3, and then no longer depends on n2.
 pub(crate) fn no_detour() {
     let lab = lab(3);
     compile_numbers(&lab);
@@ -48,7 +48,7 @@ for line in sys.stdin: print(port.call(c, line.encode())[0])";
         "c = port.to('n1/worker/echo'); port.call(c, b''); port.send(port.to('n3/worker/heir'), b'', c)";
     assert_eq!(end(python(lab.node(2), giver)), (0, String::new()));
     let mut input = heir.stdin().unwrap();
-    // The giver has closed its copy, and the ends agree in the order of the messages: within three round trips.
+    // The sender has closed its copy. The two ends negotiate the shortcut in band, within three round trips.
     for word in ["one", "two", "three", "four", "five"] {
         writeln!(input, "{word}").unwrap();
         await_word(&heir, word);
@@ -88,10 +88,10 @@ pub(crate) fn numbers() {
     });
     assert_eq!(end(receiver), (0, format!("all are there\n{sent}")));
     assert!(moves > 0);
-    println!("{sent} messages, {moves} moves");
+    println!("{sent} messages, {moves} migrations");
 }
 
-/// Kills the agent of a node, and cuts the node off for a second.
+/// Restarts a node's agent and disconnects the node for a second.
 fn strike(lab: &Lab, number: usize) {
     let node = lab.node(number);
     let relay = node.relay_pid();
@@ -103,7 +103,7 @@ fn strike(lab: &Lab, number: usize) {
     .unwrap();
     thread::sleep(Duration::from_secs(1));
     node.run(&["nft", "delete table inet cut"]).unwrap();
-    wait_for("the same relay", || {
+    wait_for("the same relay to serve the port again", || {
         node.relay_pid() == relay && output(node, "homing port ls").contains("n1/worker/numbers")
     });
 }

@@ -1,4 +1,4 @@
-//! Who talks to whom.
+//! Tests of `homing flows`, which shows which processes communicate.
 
 use cluster_tests::support::wait_for;
 use serde_json::Value;
@@ -29,7 +29,7 @@ pub(crate) fn of_every_kind() {
         "python3@n1 python3@n1 unix false None",
         "sleep@n1 cat@n1 pipe false None",
     ];
-    wait_for("all flows", || {
+    wait_for("all flows to be listed", || {
         let listed: Value = serde_json::from_str(&output(other, "homing flows --json")).unwrap();
         let flows: Vec<String> = listed["flows"].as_array().unwrap().iter().map(summary).collect();
         println!("{flows:?}");

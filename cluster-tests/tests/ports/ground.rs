@@ -1,4 +1,4 @@
-//! A cluster whose nodes have the clients, and scripts that run there.
+//! Helpers that install the port clients in a cluster and run scripts there.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -48,7 +48,7 @@ pub(crate) fn with_clients(lab: Lab) -> Lab {
     lab
 }
 
-/// Gives each node the program `numbers`.
+/// Compiles the test program `numbers` and installs it at every node.
 pub(crate) fn compile_numbers(lab: &Lab) {
     let directory = tempfile::tempdir().unwrap();
     let (program, mut gcc) = (directory.path().join("numbers"), Command::new("gcc"));
@@ -68,7 +68,8 @@ pub(crate) fn source(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
-/// For bash, with `$P` as the directory of all homes; what it says on standard error is output, too.
+/// Starts a Bash script with `$P` set to the root of the port directories, and standard error merged into standard
+/// output.
 pub(crate) fn start_as(user: User, node: &LabNode, script: &str) -> Running {
     let script =
         format!("exec 2>&1; export PATH=/tmp:$PATH PYTHONPATH=/tmp PYTHONUNBUFFERED=1 P={PORTS}; {script}");
@@ -87,13 +88,13 @@ pub(crate) fn start_as_uid(uid: u32, node: &LabNode, script: &str) -> Running {
     start_as(User::Root, node, &line)
 }
 
-/// Its exit code and what it has said.
+/// Waits for a script to exit and returns its exit code and output.
 pub(crate) fn end(running: Running) -> (i32, String) {
     let finished = running.finish(PATIENCE * u32::try_from(times(1, 15)).unwrap()).unwrap();
     (finished.code, finished.text())
 }
 
-/// What a script says that must succeed.
+/// Runs a script that must succeed and returns its output.
 #[track_caller]
 pub(crate) fn output(node: &LabNode, script: &str) -> String {
     let (code, said) = end(start(node, script));
@@ -108,10 +109,10 @@ pub(crate) fn said(running: &Running) -> String {
 #[track_caller]
 pub(crate) fn await_word(running: &Running, word: &str) {
     let heard = running.wait_for_output(PATIENCE, |output| String::from_utf8_lossy(output).contains(word));
-    assert!(heard.is_ok(), "not {word}, but {}", said(running));
+    assert!(heard.is_ok(), "expected {word} in the output, got: {}", said(running));
 }
 
-/// Until this node has a living socket for a port of another home.
+/// Waits until this node has a live mirror socket for a port of another home.
 #[track_caller]
 pub(crate) fn await_port(node: &LabNode, port: &str) {
     let address = format!("/proc/{}/root{PORTS}/{port}", node.init_pid());

@@ -1,4 +1,4 @@
-//! Names, who may use them, and the verbs.
+//! Port names, access control, and the `homing port` subcommands.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,8 @@ use crate::ground::{
     with_clients,
 };
 
-/// A line is typed again until it prints what the page shows, since names take a moment to spread. `…` stands for any word.
+/// Retries each command of the manual until it prints what the page shows, because names take a moment to propagate.
+/// `…` matches any word.
 pub(crate) fn manual() {
     let (lab, page) = (lab(2), fs::read_to_string(source("docs/ports.md")).unwrap());
     let page = page.replace("alpha", "n1").replace("bravo", "n2").replace("ana", "worker");
@@ -40,7 +41,7 @@ pub(crate) fn manual() {
             {
                 break;
             }
-            assert!(began.elapsed() < PATIENCE, "{command}\n{said}");
+            assert!(began.elapsed() < PATIENCE, "the output differs from the manual: {command}\n{said}");
         }
     }
 }
@@ -64,22 +65,22 @@ pub(crate) fn follow_their_sockets() {
     answers(4, "Permission denied");
     output(home, "chmod 600 $P/n1/worker/echo");
     kill(server.outer_pid());
-    answers(1, "nobody serves it");
+    answers(1, "no process is serving the port");
 
     let server = start(home, "exec homing port serve echo -- sleep 1000");
     await_port(other, "n1/worker/echo");
     assert_eq!(end(start(other, "homing port call n1/worker/echo --timeout 500ms")).0, 7);
-    wait_for("the end of a call that was cancelled", || home.run(&["pgrep", "-x", "sleep"]).is_err());
+    wait_for("the cancelled call's process to exit", || home.run(&["pgrep", "-x", "sleep"]).is_err());
     output(home, "homing port rm echo");
     assert_eq!(end(server).0, 0);
     answers(3, "there is no such port");
-    wait_for("the end of the relays", || lab.nodes().iter().all(|node| node.relay_pid().is_none()));
+    wait_for("the relays to exit", || lab.nodes().iter().all(|node| node.relay_pid().is_none()));
     assert_eq!(output(other, "ls $P"), "home\nn2");
 }
 
-/// Sockets and FIFOs in both directions between a relay of this version and one of another.
+/// Sockets and FIFOs work in both directions between relays of different versions.
 pub(crate) fn with_another_version(program: &Path) {
-    // Nodes see this directory.
+    // The nodes can see this directory.
     let shared =
         tempfile::TempPath::try_from_path(programs().unwrap().join("lab-ports-another-homing")).unwrap();
     fs::copy(program, &shared).unwrap();
@@ -110,7 +111,7 @@ pub(crate) fn system_users() {
         end(start_as(User::Root, lab.node(node), &format!("setpriv --reuid {user} homing port call n1/me")))
     };
     assert_eq!(ask(2, "worker"), (0, "worker".into()));
-    // That client is in root's group at its own node.
+    // The client is in root's group at its own node; the port worker must not inherit that.
     let workers =
         output(lab.node(1), "ps -o uid=,gid=,supgid= -C homing-port | awk '$1 == 1000 { print $2, $3 }'");
     assert_eq!(workers, "65534 -");
@@ -119,7 +120,7 @@ pub(crate) fn system_users() {
         await_event(lab.node(1), &format!("n2 may not speak for {user}"));
     }
     restart(&lab, 1..=1, &["--port-users", "n2:root"], &[]);
-    wait_for("the trust in n2", || ask(2, "root") == (0, "root".into()));
+    wait_for("n1 to trust root of n2", || ask(2, "root") == (0, "root".into()));
     assert_eq!((ask(3, "root").0, ask(2, "worker").0), (1, 1));
 }
 

@@ -1,4 +1,4 @@
-//! One user reaches a limit, or blocks a close, and other users do not notice.
+//! One user reaches a limit or blocks in `close`, and other users are unaffected.
 
 use cluster_tests::lab::{LabNode, Running, User, resume, suspend};
 use cluster_tests::support::{restart, wait_for};
@@ -17,7 +17,7 @@ pub(crate) fn lingering_sockets() {
     ["n1/worker/stream", "n1/worker/echo"].into_iter().for_each(|port| await_port(other, port));
     await_file(other, "n1/worker/datagrams");
 
-    // So that the sender has closed its copies before they are received.
+    // Stop the agent and the relay, so that the sender closes its copies of the descriptors before they are received.
     let pids = [other.agent_pid().unwrap(), other.relay_pid().unwrap()];
     pids.into_iter().for_each(suspend);
     let sender = play(1000, other, "linger n1/worker/stream n1/worker/datagrams");
@@ -25,7 +25,7 @@ pub(crate) fn lingering_sockets() {
     pids.into_iter().for_each(resume);
 
     await_event(other, "a connection to port n1/worker/stream was reset");
-    await_event(other, "a datagram to port n1/worker/datagrams is lost");
+    await_event(other, "a datagram to port n1/worker/datagrams was dropped");
     let script =
         "homing nodes >/dev/null && homing port ls >/dev/null && homing port call n1/worker/echo fine";
     let (code, reply) = end(start_as_uid(1001, other, script));
@@ -64,9 +64,9 @@ pub(crate) fn connections() {
     assert!(end(start_as_uid(1001, home, "homing port call /node/n1/time")).1.contains("unix_ms"));
 
     let _first = greedy(1001, other, "connect_all n1/worker/hold 2000");
-    await_event(other, " has 2000 connections and rights to other nodes");
+    await_event(other, " has 2000 connections and passed descriptors to other nodes");
     let _second = greedy(1002, other, "connect_all n1/worker/hold 1000");
-    await_event(other, "1002 has 1000 connections and rights to n1");
+    await_event(other, "1002 has 1000 connections and passed descriptors to n1");
     let (code, client) = end(start_as_uid(1003, other, "homing port call n1/worker/echo ''"));
     assert!(code == 0 && client.starts_with("n2/"), "{client}");
 }
@@ -137,7 +137,7 @@ pub(crate) fn udp_ports() {
         assert_eq!(end(start_as_uid(uid, lab.node(1), &format!("homing move {} home", program.pid()))).0, 0);
     }
     let again = format!("homing move {} n2", programs[2].pid());
-    wait_for("the ports of the families that are back", || end(start(lab.node(1), &again)).0 == 0);
+    wait_for("the UDP ports of the returned families to be released", || end(start(lab.node(1), &again)).0 == 0);
 }
 
 /// Runs a function of `shares.py`.

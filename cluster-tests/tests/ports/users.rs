@@ -1,4 +1,4 @@
-//! What one user can and cannot do to the ports of another.
+//! Isolation between the ports of different users.
 
 use std::io::Write;
 use std::path::Path;
@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::ground::{PORTS, await_event, await_port, await_word, end, lab, output, start, start_as_uid};
 
-/// A stopped agent keeps a listing stale for as long as the test needs it.
+/// Stopping an agent keeps its port listing stale for as long as the test needs.
 pub(crate) fn fifos_of_others() {
     let lab = lab(2);
     let (home, other) = (lab.node(1), lab.node(2));
@@ -26,7 +26,7 @@ pub(crate) fn fifos_of_others() {
     for name in ["d/in", "d/a.out", "shared/mine.out", "shared/theirs.out"] {
         wait_for(name, || exists(other, &format!("n1/worker/{name}")));
     }
-    // The relays connect before an agent is stopped.
+    // Let the relays connect before an agent is stopped.
     let _writer = start(home, "echo own > $P/n1/worker/d/a.out");
     assert_eq!(output(other, "cat $P/n1/worker/d/a.out"), "own");
 
@@ -38,7 +38,7 @@ pub(crate) fn fifos_of_others() {
 
     signal_agent(other, Signal::STOP);
     output(home, "cd $P/n1/worker/shared; mv theirs.out mine.out");
-    wait_for("the new listing", || !output(home, "homing port ls").contains("theirs.out"));
+    wait_for("the port listing to be updated", || !output(home, "homing port ls").contains("theirs.out"));
     assert_eq!(output(other, "head -1 $P/n1/worker/shared/mine.out"), "");
     signal_agent(other, Signal::CONT);
 
@@ -63,8 +63,8 @@ print('ready'); sys.stdin.read()\"";
     output(home, "homing port serve greet --keep -- echo hello");
     wait_for("the other user's port", || exists(other, "any/worker/greet"));
     assert_eq!(output(other, "homing port call any/worker/greet"), "hello");
-    assert_eq!(output(other, &format!("ps -o state= -p {worker}")), "T", "it had to wait for the worker");
-    assert!(!exists(other, &format!("any/uid{STRANGER}/p0")), "a link without its target");
+    assert_eq!(output(other, &format!("ps -o state= -p {worker}")), "T", "the worker should still be stopped, so the call did not wait for it");
+    assert!(!exists(other, &format!("any/uid{STRANGER}/p0")), "the link should not appear before its target");
 
     await_event(other, "gave no answer for 10 s and was killed");
     (0..8).for_each(|n| await_port(other, &format!("n1/uid{STRANGER}/p{n}")));
@@ -81,14 +81,14 @@ pub(crate) fn shares_of_names() {
     };
     let succeeds = |uid, script: &str| assert_eq!(end(start_as_uid(uid, node, script)), (0, String::new()));
 
-    // The socket outlives its process, and the link to it does not.
+    // The socket outlives its process, but the PID link to it does not.
     let mut owner =
         start(node, "exec python3 -c \"import os, port; s = port.serve(str(os.getpid())); input()\"");
     let mailbox = format!("n1/{}", owner.pid());
-    wait_for("the mailbox", || exists(node, &mailbox));
+    wait_for("the PID link to appear", || exists(node, &mailbox));
     writeln!(owner.stdin().unwrap()).unwrap();
     assert_eq!(end(owner).0, 0);
-    wait_for("the end of the mailbox", || !exists(node, &mailbox));
+    wait_for("the PID link to disappear", || !exists(node, &mailbox));
 
     output(node, &format!("cd $P/n1/worker; rm [0-9]*; homing port serve old --keep -- true; {}", fill(510)));
     output(node, "homing port serve last --keep -- true");
@@ -97,15 +97,15 @@ pub(crate) fn shares_of_names() {
         assert!(code == 1 && said.contains("limit of 512 ports in worker/"), "{verb}: {said}");
         assert!(!exists(node, "n1/worker/more"));
     }
-    wait_for("512 ports", || count("worker") == 512);
+    wait_for("512 ports to be listed", || count("worker") == 512);
     output(node, "mkfifo $P/n1/worker/{a,z}-extra");
     await_event(node, "limit of 512 ports in worker/");
     assert!(count("worker") == 512 && !output(node, "homing port ls").contains("-extra"));
 
     (2001..2008).for_each(|uid| succeeds(uid, &fill(512)));
-    wait_for("4096 ports", || count("uid2007") > 500);
+    wait_for("4096 ports to be listed", || count("uid2007") > 500);
     succeeds(STRANGER, &fill(100));
-    wait_for("the ports of one more user", || count(&format!("uid{STRANGER}")) == 100);
+    wait_for("another user's ports to be listed", || count(&format!("uid{STRANGER}")) == 100);
     await_event(node, "limit of 4096 ports");
     assert!(output(node, "homing port ls").contains("n1/worker/old"));
 }

@@ -1,4 +1,4 @@
-//! Direct ways between unchanged programs, and what becomes of them when something fails.
+//! Direct channels between unmodified programs, and their behaviour under failures.
 
 use std::fs;
 use std::io::Write;
@@ -11,11 +11,12 @@ use cluster_tests::support::{PATIENCE, migrate, nobody_is_away, times, try_to_mi
 
 use crate::ground::{await_port, await_word, end, lab, output, said, send_to, start};
 
-/// `python3 | tr | sha256sum` on three guests. The source sends single lines until it is told otherwise, and counts all.
+/// `python3 | tr | sha256sum` on three guests. The source sends single lines until it gets a command, and checksums all
+/// that it sends.
 struct Pipeline {
     shell: Running,
     orders: ChildStdin,
-    /// As home knows them.
+    /// Home PIDs of the stages.
     stages: [u32; 3],
 }
 
@@ -37,7 +38,7 @@ impl Pipeline {
         pipeline
     }
 
-    /// Returns when the source has done it.
+    /// Sends a command to the source and waits until it has been executed.
     fn order(&mut self, line: &str) {
         let done = || said(&self.shell).matches("did ").count();
         let before = done();
@@ -45,12 +46,13 @@ impl Pipeline {
         wait_for(line, || done() > before);
     }
 
-    /// What home's kernel has read for the last two stages.
+    /// Returns the bytes that home's kernel has read for the last two stages.
     fn bytes_through_home(&self, lab: &Lab) -> String {
         output(lab.node(1), &format!("grep rchar /proc/{{{},{}}}/io", self.stages[1], self.stages[2]))
     }
 
-    /// The sum at its end is the last that the source has told.
+    /// Asserts that the final checksum equals the last one that the source reported, and that the stages exit with
+    /// `statuses`.
     fn ends_with(self, statuses: &str) {
         drop(self.orders);
         let (_, said) = end(self.shell);
@@ -59,10 +61,10 @@ impl Pipeline {
     }
 }
 
-/// Until so many pipes and connections of n1 are direct.
+/// Waits until `count` pipes and connections of n1 use direct channels.
 #[track_caller]
 fn await_ways(lab: &Lab, count: usize) {
-    wait_for("direct ways", || pidfds(lab) == 4 * count);
+    wait_for("direct channels to be set up", || pidfds(lab) == 4 * count);
 }
 
 /// Counts those of the home wardens of n1, which hold two for each end that they have lent.
@@ -86,7 +88,7 @@ pub(crate) fn pipeline() {
     }
     await_ways(&lab, 2);
     pipeline.ends_with("0 0 0");
-    wait_for("the end of the wardens", || nobody_is_away(&lab) && lab.node(1).home_wardens().is_empty());
+    wait_for("the wardens to exit", || nobody_is_away(&lab) && lab.node(1).home_wardens().is_empty());
 }
 
 pub(crate) fn faults() {
@@ -114,7 +116,7 @@ pub(crate) fn faults() {
         let mut pipeline = Pipeline::start(&lab);
         let reader = pipeline.stages[1];
         pipeline.order("rest");
-        // So that bytes are on the way.
+        // Stop the reader, so that data is in flight during the fault.
         output(lab.node(1), &format!("kill -STOP {reader}"));
         pipeline.order("lines 3000");
         strike(&mut pipeline);
@@ -185,7 +187,7 @@ pub(crate) fn stalled_wardens() {
     }
 }
 
-/// Redis serves a client at home and one at its own guest, while the guest of a third is cut off.
+/// Redis keeps serving a client at home and one at its own guest while the guest of a third client is unreachable.
 pub(crate) fn server() {
     let lab = lab(3);
     let server = start(lab.node(1), "exec redis-server --port 0 --save '' --unixsocket $P/n1/worker/cache");
@@ -202,13 +204,13 @@ pub(crate) fn server() {
     await_ways(&lab, 2);
     let monitor = start(lab.node(1), "exec redis-cli -s $P/n1/worker/cache monitor");
     await_word(&monitor, "OK");
-    // Redis writes to this one all the time, and has epoll watch for room when it cannot.
+    // Redis writes to this client constantly, and waits in epoll when the socket buffer is full.
     migrate(&lab, monitor.pid(), "n3");
     await_ways(&lab, 3);
     goes_on(&far);
     cut(lab.node(3), "meta l4proto udp");
     let refusal = try_to_migrate(&lab, server.pid(), "home").unwrap_err();
-    assert!(refusal.contains("a program at n3 have not come home"), "{refusal}");
+    assert!(refusal.contains("a program at n3 could not be returned to the home node"), "{refusal}");
     goes_on(&near);
     assert_eq!(output(lab.node(1), "redis-cli -s $P/n1/worker/cache ping"), "PONG");
     mend(lab.node(3));
@@ -234,14 +236,14 @@ fn goes_on(client: &Running) {
     await_word(client, &format!("\n{}\n", said(client).lines().count() + 100));
 }
 
-/// A relay is killed while the connection goes past it.
+/// Kills a relay while a direct channel bypasses it.
 pub(crate) fn between_homes() {
     let lab = lab(3);
     let server = start(lab.node(1), "exec redis-server --port 0 --save '' --unixsocket $P/n1/worker/cache");
     await_port(lab.node(2), "n1/worker/cache");
     migrate(&lab, server.pid(), "n3");
     for victim in [2, 1] {
-        wait_for("the relays", || {
+        wait_for("the relays to be ready", || {
             end(start(lab.node(2), "redis-cli -s $P/n1/worker/cache ping")).1 == "PONG"
         });
         let client = start(lab.node(2), PINGS);
@@ -267,7 +269,7 @@ fn mend(node: &LabNode) {
     node.run(&["nft", "delete table inet cut"]).unwrap();
 }
 
-/// It ends well at a plain end of file.
+/// A client that pings in a loop and exits successfully at a normal end of file.
 const PINGS: &str = r#"exec python3 -Sc "import contextlib, socket, time
 server = socket.socket(socket.AF_UNIX); server.connect('$P/n1/worker/cache')
 def ping():

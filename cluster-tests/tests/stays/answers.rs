@@ -1,4 +1,4 @@
-//! A program that is away gets its home's answers, never the guest's.
+//! A program that is away sees its home's identity, files, processes and clocks, never the guest's.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::go;
 
-/// One program that asks with its own system calls, and gives way to others wherever it is.
+/// A single process queries the system with its own system calls, and keeps its nice value at every node.
 pub(crate) fn python(ground: Ground) {
     let lab = cluster(ground, 3);
     let _marks = mark(&lab);
@@ -31,7 +31,7 @@ pub(crate) fn python(ground: Ground) {
     for to in [2, 3, 2, 1] {
         go(&lab, part, to);
         let bodies = if to == 1 { vec![part.outer_pid] } else { lab.node(to).bodies().unwrap() };
-        assert_eq!(bodies.iter().map(|body| nice(*body)).collect::<Vec<_>>(), [niceness], "at n{to}");
+        assert_eq!(bodies.iter().map(|body| nice(*body)).collect::<Vec<_>>(), [niceness], "nice value at n{to}");
         let (earliest, now) = (uptime_s(home), unix_s());
         let mut answers = asked.ask();
         let (latest, later) = (uptime_s(home), unix_s());
@@ -44,7 +44,7 @@ pub(crate) fn python(ground: Ground) {
             let told = answers["clocks"][clock].as_f64().unwrap();
             assert!(
                 (from - SLACK_S..=until + SLACK_S).contains(&told),
-                "{clock} at n{to}: {told}, not {from}"
+                "{clock} at n{to} is {told}, expected about {from}"
             );
         }
         runs_at_home(&answers["programs"], to);
@@ -52,13 +52,13 @@ pub(crate) fn python(ground: Ground) {
             answers[what] = at_home[what].clone();
         }
         for (what, expected) in at_home.as_object().unwrap() {
-            assert_eq!(&answers[what], expected, "{what} at n{to}");
+            assert_eq!(&answers[what], expected, "{what} at n{to} differs from home");
         }
     }
     assert_eq!(asked.end(), 0);
 }
 
-/// A shell that asks by programs of its own, which start while it is away.
+/// A shell queries the system through child processes, which start while it is away.
 pub(crate) fn shell(ground: Ground) {
     let lab = cluster(ground, 3);
     let _marks = mark(&lab);
@@ -74,13 +74,13 @@ pub(crate) fn shell(ground: Ground) {
         let programs = answers.remove("programs").unwrap();
         runs_at_home(&programs.split(' ').map(Value::from).collect(), to);
         for (what, answer) in answers {
-            assert_eq!(answer, at_home[&what], "{what} at n{to}");
+            assert_eq!(answer, at_home[&what], "{what} at n{to} differs from home");
         }
     }
     assert_eq!(asked.end(), 0);
 }
 
-/// A program that answers on its standard output for each line of input.
+/// A program that prints a report for each line of input.
 struct Asked {
     running: Running,
     stdin: ChildStdin,
@@ -110,7 +110,7 @@ impl Asked {
         serde_json::from_str(&self.ask_text()).unwrap()
     }
 
-    /// Answers of the form `what=answer`.
+    /// Requests a report and parses its `key=value` lines.
     fn ask_lines(&mut self) -> BTreeMap<String, String> {
         let text = self.ask_text();
         let lines = text.lines().filter_map(|line| line.split_once('='));
@@ -123,7 +123,7 @@ impl Asked {
     }
 }
 
-/// Gives each node a file and a process that no other node has.
+/// Gives each node a marker file and a marker process that no other node has.
 pub(crate) fn mark(lab: &Lab) -> Vec<Running> {
     let marked = lab.nodes().iter().map(|node| {
         let program = format!("/tmp/only-at-{}", node.name());
@@ -134,12 +134,12 @@ pub(crate) fn mark(lab: &Lab) -> Vec<Running> {
     marked.collect()
 }
 
-/// The mark of home is among the programs that were seen, and no other node's.
+/// Asserts that the process list contains home's marker process and no other node's.
 fn runs_at_home(programs: &Value, at: usize) {
     let programs = programs.as_array().unwrap();
     let marks: Vec<_> =
         programs.iter().filter(|name| name.as_str().unwrap().starts_with("only-at-")).collect();
-    assert_eq!(marks, ["only-at-n1"], "seen at n{at}: {programs:?}");
+    assert_eq!(marks, ["only-at-n1"], "processes visible from n{at}: {programs:?}");
 }
 
 fn uptime_s(node: &LabNode) -> f64 {
@@ -147,7 +147,7 @@ fn uptime_s(node: &LabNode) -> f64 {
     told.text().split(' ').next().unwrap().parse().unwrap()
 }
 
-/// By how much CLOCK_BOOTTIME is ahead of CLOCK_MONOTONIC at home.
+/// Returns how far `CLOCK_BOOTTIME` is ahead of `CLOCK_MONOTONIC` at home.
 fn offset(at_home: &Value) -> f64 {
     let clock = |name: &str| at_home["clocks"][name].as_f64().unwrap();
     clock("CLOCK_BOOTTIME") - clock("CLOCK_MONOTONIC")
@@ -157,10 +157,10 @@ fn unix_s() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64()
 }
 
-/// Behind each answer.
+/// Byte that terminates each report.
 const END: u8 = b'\x04';
 
-/// Other nodes' clocks are a thousand seconds away.
+/// Tolerance for clock readings, in seconds. The other nodes' clocks differ by a thousand seconds.
 const SLACK_S: f64 = 1.0;
 
 const PYTHON: &str = r#"

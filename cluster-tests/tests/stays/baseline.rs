@@ -1,4 +1,4 @@
-//! A program that was started for older processors can move to one.
+//! A program started with `--cpu-baseline` can migrate to an older CPU.
 
 use std::io::Write;
 
@@ -14,7 +14,7 @@ pub(crate) fn older_processor(ground: Ground) {
     restart(&lab, 2..=2, &["--without-cpu", "avx,avx2,bmi1,bmi2,f16c,fma,movbe,abm,xsavec"], &[]);
     let sum = ["python3", "-u", "-c", SUM];
     let plain = run(&lab, &[], &sum);
-    refused(&lab, &plain, REFUSED, "its processor lacks ");
+    refused(&lab, &plain, REFUSED, "the node's CPU lacks ");
     let mut held = run(&lab, &["--cpu-baseline", "x86-64-v2"], &sum);
     go(&lab, held.whole(), 2);
     let mut stdin = held.stdin().unwrap();
@@ -23,11 +23,11 @@ pub(crate) fn older_processor(ground: Ground) {
     go(&lab, held.whole(), 1);
     drop(stdin);
     assert_eq!(held.finish(PATIENCE).unwrap().code, 0);
-    // Whoever asks the processor itself, or nobody, is found out while he is at it.
+    // A program that queries CPUID itself, or never checks, is caught while it uses features above the baseline.
     let directory = TempDir::new().unwrap();
     lab.node(1).install(&HostileProgram::Vectors.build(directory.path()).unwrap(), "/tmp/vectors").unwrap();
     let vectors = run(&lab, &["--cpu-baseline", "v2"], &["/tmp/vectors"]);
-    refused(&lab, &vectors, FAILED, "it was started for x86-64-v2, and is just using more than that has");
+    refused(&lab, &vectors, FAILED, "it was started for x86-64-v2, but is currently using CPU features beyond that level");
 }
 
 fn run(lab: &Lab, flags: &[&str], command: &[&str]) -> Running {
@@ -40,7 +40,7 @@ fn run(lab: &Lab, flags: &[&str], command: &[&str]) -> Running {
 fn refused(lab: &Lab, program: &Running, code: i32, reason: &str) {
     let moved = lab.node(1).homing(&["move", &program.pid().to_string(), "n2"]).unwrap();
     let said = String::from_utf8_lossy(&moved.errors);
-    assert!(moved.code == code && said.contains(reason), "code {}: {said}", moved.code);
+    assert!(moved.code == code && said.contains(reason), "exit code {}: {said}", moved.code);
     println!("{}", said.trim());
 }
 

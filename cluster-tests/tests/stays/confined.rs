@@ -1,4 +1,4 @@
-//! What a confined program can do at home while it is away: it tries everything, and home decides.
+//! A confined program that is away attempts many operations at home, and home allows only those of its profile.
 
 use std::io::Write;
 
@@ -8,14 +8,14 @@ use serde_json::Value;
 
 use super::go;
 
-/// With files below its directory.
+/// The `files` profile allows access to files below the program's directory.
 pub(crate) fn files(ground: Ground) {
     let lab = cluster(ground, 3);
     let mut tries = Tries::start(&lab, "files");
     let at_home = tries.next();
     assert!(
         at_home["symlink"] == "ok" && at_home["connect"] == "ok",
-        "at home nothing is refused: {at_home}"
+        "nothing should be refused at home: {at_home}"
     );
     go(&lab, tries.running.whole(), 2);
     let expected = |what: &str| match what {
@@ -26,19 +26,20 @@ pub(crate) fn files(ground: Ground) {
         _ => "EACCES",
     };
     compare(&tries.next(), expected);
-    // What it tries is told, also by an agent that has not seen it leave, and it does not come back.
+    // Refused calls are reported, even by an agent that started after the program left, and the program cannot come
+    // home.
     kill(lab.node(1).agent_pid().unwrap());
-    wait_for("the end of the agent", || lab.node(1).agent_pid().is_none());
+    wait_for("the agent to exit", || lab.node(1).agent_pid().is_none());
     lab.node(1).start_agent().unwrap();
     lab.wait_for_members().unwrap();
     let pid = tries.running.pid().to_string();
     let ask = |args: &[&str]| lab.node(1).homing(args).unwrap();
-    wait_for("word of what was refused", || {
+    wait_for("`homing why` to report the refused calls", || {
         ask(&["why", &pid]).text().contains("refused away from home: connect")
     });
     let why = ask(&["why", &pid]).text();
     assert!(why.contains("confined away from home to files"), "{why}");
-    assert!(why.contains("nothing would hold what comes back"), "{why}");
+    assert!(why.contains("confinement cannot be enforced at home"), "{why}");
     let listed = ask(&["ps"]).text();
     assert!(listed.contains("confined to files, ") && listed.contains(" calls refused"), "{listed}");
     let home = ask(&["move", &pid, "home"]);
@@ -48,7 +49,7 @@ pub(crate) fn files(ground: Ground) {
     tries.end();
 }
 
-/// With nothing but what it has open.
+/// The `compute` profile allows only descriptors that are already open.
 pub(crate) fn compute(ground: Ground) {
     let lab = cluster(ground, 2);
     let mut tries = Tries::start(&lab, "compute");
@@ -63,10 +64,10 @@ pub(crate) fn compute(ground: Ground) {
     tries.end();
 }
 
-/// A program that tries everything once for each line of input.
+/// A program that attempts every operation once per line of input.
 struct Tries {
     running: Running,
-    /// Of the same user.
+    /// Another process of the same user, as a target for signals.
     _other: Running,
     answers: usize,
     stdin: std::process::ChildStdin,
@@ -109,14 +110,14 @@ fn compare(seen: &Value, expected: impl Fn(&str) -> &'static str) {
     let seen = seen.as_object().unwrap();
     assert!(seen.len() > 30);
     let wrong: Vec<_> = seen.iter().filter(|(what, how)| *how != expected(what)).collect();
-    assert!(wrong.is_empty(), "{wrong:?}");
-    println!("{} things tried, each with the outcome that it should have", seen.len());
+    assert!(wrong.is_empty(), "unexpected outcomes: {wrong:?}");
+    println!("all {} operations had the expected outcome", seen.len());
 }
 
-/// Exit code: it cannot move now.
+/// Exit code of `homing move` when the migration is refused.
 const REFUSED: i32 = 6;
 
-/// All modules and names are there before it leaves.
+/// The probing script. It loads all modules and creates all paths before it migrates.
 const TRY: &str = r#"
 import ctypes, errno, json, os, signal, socket, sys
 

@@ -1,4 +1,4 @@
-//! A family that starts more threads in one stay than there can be streams for them at once.
+//! A family that, at one guest, starts more threads in total than a connection has concurrent streams.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use cluster_tests::support::cluster;
 
 use super::go;
 
-/// Each thread has a stream of its own while it lives, and no longer.
+/// Each thread has its own stream, which is released when the thread exits.
 pub(crate) fn python(ground: Ground) {
     let lab = cluster(ground, 2);
     let home = lab.node(1);
@@ -38,7 +38,7 @@ print(answers.count(parent))
 
 const GO: &str = "/tmp/go";
 
-/// A connection has 5,120 streams at once.
+/// More than the 5,120 concurrent streams of a connection.
 const THREADS: u32 = 5_200;
 
 const PATIENCE: Duration = Duration::from_secs(300);

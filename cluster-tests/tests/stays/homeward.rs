@@ -1,11 +1,11 @@
-//! A program that needs its home comes there by itself, and notices nothing.
+//! A program that makes a call which only works at home comes home automatically and transparently.
 
 use std::io::Write;
 
 use cluster_tests::lab::{Ground, Program};
 use cluster_tests::support::{PATIENCE, cluster, migrate, nobody_is_away, wait_for};
 
-/// Each kind of call that only home can make, with a second thread that goes on counting meanwhile.
+/// Tests each kind of home-only call, while a second thread keeps counting.
 pub(crate) fn needs(ground: Ground) {
     let lab = cluster(ground, 2);
     let home = lab.node(1);
@@ -23,7 +23,7 @@ pub(crate) fn needs(ground: Ground) {
             writeln!(stdin, "go").unwrap();
             running.wait_for_output(PATIENCE, |output| output.ends_with(b"done\n")).unwrap();
             if goes_away {
-                wait_for("the end of the body", || nobody_is_away(&lab));
+                wait_for("the body to exit", || nobody_is_away(&lab));
                 let told = format!("{pid} python3: came home by itself, for {what}");
                 let events = || home.homing(&["events"]).unwrap().text();
                 wait_for(&told, || events().contains(&told));
@@ -68,7 +68,7 @@ counter.join()
 sys.exit(7)
 "#;
 
-/// What `homing` calls it, and a script that does it.
+/// Each reason as `homing` reports it, with a script that triggers it.
 const NEEDS: [(&str, &str); 5] = [
     (
         "mmap of a shared writable file",
@@ -119,5 +119,5 @@ print(os.spawnv(os.P_WAIT, "/bin/true", many))
     ),
 ];
 
-/// Exit code: it cannot move now.
+/// Exit code of `homing move` when the migration is refused.
 const REFUSED: i32 = 6;

@@ -1,4 +1,4 @@
-//! Programs that attack the node where their body is.
+//! Hostile test programs that try to reach or harm their guest.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use super::answers::mark;
 use super::go;
 
-/// Whatever it looks for, it finds what is at home, or a refusal.
+/// Every probe must find home's resource or be refused.
 pub(crate) fn probes(ground: Ground) {
     let lab = cluster(ground, 2);
     let marks = mark(&lab);
@@ -31,7 +31,7 @@ pub(crate) fn probes(ground: Ground) {
         hostile.wait_for_output(PATIENCE, |output| output.windows(SEEN.len()).any(|part| part == SEEN));
     let said = String::from_utf8_lossy(&hostile.output()).into_owned();
     assert!(told.is_ok() && !said.contains("wrong:"), "{said}\n{}", guest.logs());
-    // It has put code of its own where homing's was, which must not run when it is captured.
+    // The program has overwritten homing's injected code, and that replacement must not run during capture.
     go(&lab, hostile.whole(), 1);
     stdin.write_all(b"\n").unwrap();
     let finished = hostile.finish(PATIENCE).unwrap();
@@ -40,7 +40,7 @@ pub(crate) fn probes(ground: Ground) {
     is_unharmed(&lab, &before);
 }
 
-/// Each number of a call, and some beyond, with three sets of arguments.
+/// Makes every system call, and some numbers beyond the table, with three sets of arguments.
 pub(crate) fn sweep(ground: Ground) {
     let lab = cluster(ground, 2);
     let (home, guest) = (lab.node(1), lab.node(2));
@@ -48,12 +48,13 @@ pub(crate) fn sweep(ground: Ground) {
     let mut local = Vec::new();
     for row in calls() {
         let (class, errno) = match row.class {
-            // Since Linux 6.14 and 6.18; both do nothing but for the kernel's own code in a probed program.
+            // Added in Linux 6.14 and 6.18. Both are only meaningful to the kernel's own trampoline in a probed
+            // program.
             _ if ["uretprobe", "uprobe"].contains(&row.name) => ('K', 0),
             Class::Local => ('L', 0),
             Class::Home => ('H', 0),
             Class::Special(_) => ('S', 0),
-            // Confined programs may not come home for it.
+            // A confined program may not come home, so these calls are refused.
             Class::ComesHome(errno) | Class::Refuse(errno) => ('R', errno),
         };
         writeln!(table, "{} {class} {errno}", row.nr).unwrap();
@@ -70,7 +71,7 @@ pub(crate) fn sweep(ground: Ground) {
     assert_eq!(finished.code, 0, "{}\n{}", finished.text(), guest.logs());
     assert!(local.len() <= LOCAL_MAX);
     let answered = format!("answered: local {},", 3 * local.len());
-    assert!(finished.text().contains(&answered), "{answered} is not in {}", finished.text());
+    assert!(finished.text().contains(&answered), "expected {answered} in: {}", finished.text());
     is_unharmed(&lab, &before);
 }
 
@@ -78,7 +79,7 @@ fn start(home: &LabNode, program: HostileProgram, args: &[&str]) -> Running {
     start_by(&[], home, program, args)
 }
 
-/// By another program, if one is given.
+/// Starts a hostile program through `launcher`, if that is not empty.
 fn start_by(by: &[String], home: &LabNode, program: HostileProgram, args: &[&str]) -> Running {
     let directory = TempDir::new().unwrap();
     home.install(&program.build(directory.path()).unwrap(), "/tmp/hostile").unwrap();
@@ -89,17 +90,17 @@ fn start_by(by: &[String], home: &LabNode, program: HostileProgram, args: &[&str
     running
 }
 
-/// What an attacker would have changed.
+/// Returns a snapshot of the node state that an attack would change.
 fn state(node: &LabNode) -> String {
     let asked = node.exec(&Program::new("sh").args(&["-c", STATE]).user(User::Root)).unwrap();
     asked.finish(PATIENCE).unwrap().text()
 }
 
-/// The guest is as it was, and takes the next program.
+/// Asserts that the guest is unchanged and accepts another program.
 #[track_caller]
 fn is_unharmed(lab: &Lab, before: &str) {
     let deadline = Instant::now() + PATIENCE;
-    // Its warden may still be on its way out.
+    // The hostile program's warden may still be exiting.
     while state(lab.node(2)) != before && Instant::now() < deadline {}
     assert_eq!(state(lab.node(2)), before);
     let next = lab.node(1).exec(&Program::new("sleep").args(&["1000"])).unwrap();
@@ -109,10 +110,10 @@ fn is_unharmed(lab: &Lab, before: &str) {
 
 const SEEN: &[u8] = b"saw the guest\n";
 
-/// Calls that may reach the guest's kernel: each is a way to attack it.
+/// Maximum number of system calls that may reach the guest's kernel; each adds attack surface.
 const LOCAL_MAX: usize = 45;
 
-/// What the guest has to find.
+/// A script that creates sockets and IPC objects at the guest for the probes to search for.
 const BAIT: &str = "
 import ctypes, socket, sys, time
 listening = [socket.socket(socket.AF_UNIX) for _ in range(2)]

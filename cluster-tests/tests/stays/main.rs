@@ -1,4 +1,4 @@
-//! What a program sees of the world while it is away, what is left of a stay afterwards, and what cannot leave.
+//! What a program can see while it is away, what state it has after coming home, and what cannot migrate.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod answers;
@@ -22,48 +22,48 @@ use cluster_tests::support::{PATIENCE, migrate};
 
 fn main() -> ExitCode {
     Tests::new()
-        .on_each_ground("python_gets_homes_answers", answers::python)
-        .on_each_ground("a_shell_gets_homes_answers", answers::shell)
-        .on_each_ground("a_server_comes_back_plain", plain::python)
-        .on(Ground::Namespaces, "a_stay_outlives_its_threads", crowd::python)
+        .on_each_ground("python_sees_its_home_while_away", answers::python)
+        .on_each_ground("a_shell_sees_its_home_while_away", answers::shell)
+        .on_each_ground("a_server_is_unchanged_after_coming_home", plain::python)
+        .on(Ground::Namespaces, "exited_threads_release_their_streams", crowd::python)
         .on_each_ground("a_hostile_program_sees_nothing_of_its_guest", hostile::probes)
-        .on(Ground::Namespaces, "a_hostile_program_makes_every_call", hostile::sweep)
-        .on(Ground::Namespaces, "what_only_home_can_do_brings_a_program_home", homeward::needs)
-        .on_each_ground("a_setuid_program_goes_on_at_home", refused::setuid)
-        .on(Ground::Namespaces, "a_thousand_reasons_cut_nobody_off", refused::many_reasons)
-        .on(Ground::Namespaces, "a_program_that_becomes_anothers_under_way_stays", refused::setuid_under_way)
-        .on(Ground::Namespaces, "a_program_that_ties_itself_under_way_stays", refused::tied_under_way)
+        .on(Ground::Namespaces, "no_system_call_harms_the_guest", hostile::sweep)
+        .on(Ground::Namespaces, "home_only_system_calls_bring_a_program_home", homeward::needs)
+        .on_each_ground("executing_a_setuid_program_brings_a_process_home", refused::setuid)
+        .on(Ground::Namespaces, "a_thousand_refusal_reasons_break_no_connection", refused::many_reasons)
+        .on(Ground::Namespaces, "a_setuid_exec_during_migration_aborts_the_move", refused::setuid_under_way)
+        .on(Ground::Namespaces, "a_filter_or_cpu_limit_set_during_migration_aborts_the_move", refused::tied_under_way)
         .on(
             Ground::Namespaces,
-            "a_program_that_writes_a_file_through_memory_is_refused",
+            "a_program_with_a_shared_writable_file_mapping_is_refused",
             refused::mapped_file,
         )
-        .on_each_ground("who_shares_memory_moves_together", shared::together)
-        .on(Ground::Namespaces, "memory_is_shared_where_it_is_made", shared::made_away)
-        .on(Ground::Namespaces, "who_opens_shared_memory_at_home_gets_what_is_in_it", shared::wanted_at_home)
-        .on(Ground::Namespaces, "openers_of_other_users_do_not_hang", openers::other_users)
+        .on_each_ground("processes_that_share_memory_migrate_together", shared::together)
+        .on(Ground::Namespaces, "shared_memory_created_at_a_guest_works_there", shared::made_away)
+        .on(Ground::Namespaces, "opening_shared_memory_at_home_returns_its_current_content", shared::wanted_at_home)
+        .on(Ground::Namespaces, "other_users_do_not_hang_when_opening_a_mapped_file", openers::other_users)
         .on(
             Ground::Namespaces,
-            "openers_that_change_their_own_file_are_noticed",
+            "a_change_to_another_users_mapped_file_is_detected",
             openers::changed_by_its_owner,
         )
-        .on(Ground::Namespaces, "openers_in_two_families_both_come_home", openers::two_families)
-        .on(Ground::Namespaces, "openers_do_not_bring_a_confined_program_home", openers::confined)
+        .on(Ground::Namespaces, "two_families_that_write_one_mapped_file_both_come_home", openers::two_families)
+        .on(Ground::Namespaces, "opening_a_mapped_file_does_not_recall_a_confined_program", openers::confined)
         .on(Ground::Namespaces, "read_only_memory_cannot_be_made_writable", read_only::mprotect)
-        .on(Ground::Namespaces, "read_only_memory_is_not_taken_from_a_guest", read_only::changed_by_the_guest)
+        .on(Ground::Namespaces, "home_ignores_a_guests_changes_to_read_only_memory", read_only::changed_by_the_guest)
         .on(
             Ground::Namespaces,
-            "read_only_file_is_not_memory_by_its_name",
+            "a_regular_file_under_dev_shm_is_not_treated_as_shared_memory",
             read_only::file_with_the_name_of_memory,
         )
-        .on(Ground::Namespaces, "a_confined_program_uses_its_files_and_nothing_else", confined::files)
-        .on(Ground::Namespaces, "a_confined_program_uses_what_is_open_and_nothing_else", confined::compute)
-        .on(Ground::Namespaces, "fault_f41_a_baseline_opens_older_processors", baseline::older_processor)
-        .on(Ground::Namespaces, "a_planted_secret_is_found_nowhere", secrets::planted)
+        .on(Ground::Namespaces, "a_confined_program_can_use_only_its_own_files", confined::files)
+        .on(Ground::Namespaces, "a_confined_program_can_use_only_its_open_descriptors", confined::compute)
+        .on(Ground::Namespaces, "a_cpu_baseline_allows_migration_to_older_cpus", baseline::older_processor)
+        .on(Ground::Namespaces, "a_programs_secrets_appear_in_no_log_or_output", secrets::planted)
         .run()
 }
 
-/// Moves a process of `n1` to node `to`, or home, and proves that it is there.
+/// Migrates a process of `n1` to node `to` (1 is home). At a guest, also verifies that it runs there.
 fn go(lab: &Lab, part: Part, to: usize) {
     let name = if to == 1 { "home" } else { lab.node(to).name() };
     migrate(lab, part.pid, name);

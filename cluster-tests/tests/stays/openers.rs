@@ -1,11 +1,11 @@
-//! Processes at home that open a file while a family that has mapped it is away.
+//! Processes at home open a file that is mapped by a family that is away.
 
 use std::io::Write;
 
 use cluster_tests::lab::{Ground, Lab, Program, Running, User, homing};
 use cluster_tests::support::{PATIENCE, cluster, migrate, nobody_is_away, place, try_to_migrate, wait_for};
 
-/// A child of `vfork` keeps the family from coming home. Root's calls on root's files work all the same.
+/// A `vfork` child keeps the family from coming home. Root's calls on root's files must still work.
 pub(crate) fn other_users(ground: Ground) {
     let lab = cluster(ground, 2);
     as_root(&lab, "for f in /tmp/read /dev/shm/read /dev/shm/written; do printf old >$f; chmod 644 $f; done");
@@ -15,19 +15,19 @@ pub(crate) fn other_users(ground: Ground) {
     running.wait_for_output(PATIENCE, |output| output == b"mapped\n").unwrap();
     migrate(&lab, running.pid(), "n2");
     writeln!(stdin).unwrap();
-    wait_for("the child", || lab.node(2).bodies().unwrap().len() == 2);
+    wait_for("the vfork child to start", || lab.node(2).bodies().unwrap().len() == 2);
     let locks = "for f in /tmp/read /dev/shm/read; do grep \":$(stat -c %i $f) \" /proc/locks; done; true";
     assert_eq!(as_root(&lab, locks), "");
     assert_eq!(as_root(&lab, "cat /dev/shm/read && truncate -s 3 /tmp/read /dev/shm/read"), "old");
-    // This one waits until its deadline, and may find the content half returned.
+    // This open blocks until its timeout, and may see content that is only partly copied home.
     assert_eq!(as_root(&lab, "head -c 3 /dev/shm/written | wc -c"), "3");
     as_root(&lab, ": >/tmp/fifo");
-    wait_for("the return", || nobody_is_away(&lab));
+    wait_for("the family to come home", || nobody_is_away(&lab));
     writeln!(stdin).unwrap();
     assert_eq!(running.finish(PATIENCE).unwrap().code, 0);
 }
 
-/// There is no lease on another user's file, but a change of it is noticed.
+/// No file lease can be taken on another user's file, but a change to it is still detected.
 pub(crate) fn changed_by_its_owner(ground: Ground) {
     let lab = cluster(ground, 2);
     for path in ["/tmp/news", "/dev/shm/news"] {
@@ -37,13 +37,13 @@ pub(crate) fn changed_by_its_owner(ground: Ground) {
         running.wait_for_output(PATIENCE, |output| output == b"mapped\n").unwrap();
         migrate(&lab, running.pid(), "n2");
         as_root(&lab, &format!("printf new | dd of={path} conv=notrunc oflag=nonblock status=none"));
-        wait_for("the return", || nobody_is_away(&lab));
+        wait_for("the family to come home", || nobody_is_away(&lab));
         writeln!(stdin).unwrap();
         assert_eq!(running.finish(PATIENCE).unwrap().text(), "mapped\nnew");
     }
 }
 
-/// Two families have leases on one file, and both open it for writing.
+/// Two families hold file leases on one file, and both open it for writing.
 pub(crate) fn two_families(ground: Ground) {
     let lab = cluster(ground, 2);
     as_root(&lab, &format!("printf ab >/tmp/table; chown {} /tmp/table", User::Worker.id()));
@@ -59,7 +59,7 @@ pub(crate) fn two_families(ground: Ground) {
     }
 }
 
-/// Nobody's `open` brings a confined program home, and it has no memory for which one would have to.
+/// No `open` at home recalls a confined program, and it may not have mappings that would require a recall.
 pub(crate) fn confined(ground: Ground) {
     let lab = cluster(ground, 2);
     let homing = homing().unwrap();

@@ -1,4 +1,4 @@
-//! A program that has come back is as plain as one that was never away.
+//! A program that has come home is indistinguishable from one that never left.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,17 +12,17 @@ use cluster_tests::support::{PATIENCE, cluster, wait_for};
 
 use super::go;
 
-/// A server that nobody started with homing, and that has nothing to do.
+/// Uses an idle server that was not started through homing.
 pub(crate) fn python(ground: Ground) {
     let lab = cluster(ground, 3);
     let home = lab.node(1);
     home.write_file("/tmp/page", b"served by n1\n").unwrap();
     let serve = ["-m", "http.server", "8000", "--directory", "/tmp"];
     let server = home.exec(&Program::new("python3").args(&serve)).unwrap();
-    wait_for("the server's answer", || page(home.address()).is_some());
+    wait_for("the server to reply", || page(home.address()).is_some());
     let part = server.whole();
     let mut before = seen(part.outer_pid);
-    wait_for("its rest", || {
+    wait_for("the server to become idle", || {
         thread::sleep(REST);
         let former = std::mem::replace(&mut before, seen(part.outer_pid));
         former == before && before["status Threads"] == "1"
@@ -32,14 +32,14 @@ pub(crate) fn python(ground: Ground) {
         route.iter().for_each(|&to| go(&lab, part, to));
         let after = seen(part.outer_pid);
         for (what, value) in &before {
-            assert_eq!(lines_of_one(after.get(what), value), [""; 0], "{what} after {route:?}");
+            assert_eq!(lines_of_one(after.get(what), value), [""; 0], "{what} changed after the route {route:?}");
         }
         assert_eq!(after.len(), before.len());
         assert_eq!(page(home.address()).as_deref(), Some("served by n1\n"));
     }
 }
 
-/// The lines that only one of two texts has.
+/// Returns the lines that occur in only one of the two texts.
 fn lines_of_one<'a>(one: Option<&'a String>, other: &'a str) -> Vec<&'a str> {
     let (one, other): (Vec<_>, Vec<_>) =
         (one.map_or("", |text| text).lines().collect(), other.lines().collect());
@@ -49,7 +49,7 @@ fn lines_of_one<'a>(one: Option<&'a String>, other: &'a str) -> Vec<&'a str> {
     [only(&one, &other), only(&other, &one)].concat()
 }
 
-/// The body of a page.
+/// Fetches the test page and returns its body.
 fn page(server: Ipv4Addr) -> Option<String> {
     let mut connection = TcpStream::connect_timeout(&(server, 8000).into(), PATIENCE).ok()?;
     connection.set_read_timeout(Some(PATIENCE)).ok()?;
@@ -59,7 +59,7 @@ fn page(server: Ipv4Addr) -> Option<String> {
     Some(answer.split_once("\r\n\r\n")?.1.to_owned())
 }
 
-/// What the kernel shows of a process that does nothing, from outside.
+/// Returns what `/proc` shows of an idle process.
 fn seen(pid: u32) -> BTreeMap<String, String> {
     let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap();
     let link = |name: &str| fs::read_link(format!("/proc/{pid}/{name}")).unwrap().display().to_string();
@@ -80,11 +80,11 @@ fn seen(pid: u32) -> BTreeMap<String, String> {
         let name = format!("fd/{}", entry.unwrap().file_name().to_str().unwrap());
         seen.insert(name.clone(), link(&name));
     }
-    seen.insert("text that was written to".into(), dirty_text(&read("smaps")).join(", "));
+    seen.insert("modified code pages".into(), dirty_text(&read("smaps")).join(", "));
     seen
 }
 
-/// Mappings of executable file pages with a private copy of one.
+/// Returns the executable file mappings that have privately modified pages.
 fn dirty_text(smaps: &str) -> Vec<String> {
     let mut dirty = Vec::new();
     let mut mapping = "";
@@ -129,5 +129,5 @@ const STATUS: [&str; 22] = [
 ];
 const LEAST_SEEN: usize = 40;
 
-/// A program that shows the same twice, so long apart, is at rest.
+/// A process whose state is unchanged over this interval is considered idle.
 const REST: Duration = Duration::from_millis(300);

@@ -1,4 +1,4 @@
-//! A program that is away writes no file at home that its user may only read, whatever its guest does.
+//! A program that is away cannot write a file at home that its user may only read, whatever its guest does.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -19,7 +19,8 @@ pub(crate) fn mprotect(ground: Ground) {
     assert_eq!(homecomings(&lab), Vec::<String>::new());
 }
 
-/// Root of the guest changes its copy. Home takes it neither when the family returns nor when it ends away.
+/// Root at the guest modifies the guest's copy. Home accepts the change neither when the family comes home nor when it
+/// exits at the guest.
 pub(crate) fn changed_by_the_guest(ground: Ground) {
     let lab = cluster(ground, 2);
     for (mapped, returns) in [("home", true), ("home", false), ("away", true), ("away", false)] {
@@ -35,7 +36,8 @@ pub(crate) fn changed_by_the_guest(ground: Ground) {
     }
 }
 
-/// Like btrfs and overlayfs, ramfs has a device of major 0 and is not tmpfs. Its files are files under any name.
+/// Like btrfs and overlayfs, ramfs has device major 0 but is not tmpfs. Its files are regular files, even under
+/// `/dev/shm`.
 pub(crate) fn file_with_the_name_of_memory(ground: Ground) {
     let lab = cluster(ground, 2);
     let path = "/dev/shm/mounted/data";
@@ -49,7 +51,7 @@ pub(crate) fn file_with_the_name_of_memory(ground: Ground) {
     lab.node(1).run(&["sh", "-c", "umount --lazy /dev/shm/mounted && rmdir /dev/shm/mounted"]).unwrap();
 }
 
-/// Runs [`MAPPER`] at `n2`, calls `visit` with its pid once it has the mapping there, and returns its output.
+/// Runs [`MAPPER`] at `n2`, calls `on_mapped` with its PID once it has the mapping there, and returns its output.
 fn play(lab: &Lab, (path, mapped, action): (&str, &str, &str), visit: impl FnOnce(u32)) -> String {
     let program = Program::new("python3").args(&["-c", MAPPER, path, mapped, action]);
     let mut running = lab.node(1).exec(&program).unwrap();
@@ -62,7 +64,7 @@ fn play(lab: &Lab, (path, mapped, action): (&str, &str, &str), visit: impl FnOnc
     writeln!(stdin).unwrap();
     let finished = running.finish(PATIENCE).unwrap();
     assert_eq!(finished.code, 0, "{}", String::from_utf8_lossy(&finished.errors));
-    wait_for("the end of the body", || nobody_is_away(lab));
+    wait_for("the body to exit", || nobody_is_away(lab));
     finished.text()
 }
 
@@ -75,7 +77,7 @@ fn content(lab: &Lab) -> String {
     lab.node(1).run(&["cat", FILE]).unwrap().text()
 }
 
-/// The path and the offset at which `n2` keeps the body's shared memory.
+/// Returns the path and offset of the guest's copy of the body's shared memory.
 fn copy(lab: &Lab) -> Option<(String, u64)> {
     let body = lab.node(2).bodies().unwrap()[0];
     let maps = fs::read_to_string(format!("/proc/{body}/maps")).unwrap();
@@ -91,7 +93,7 @@ fn change_copy(lab: &Lab) {
 const FILE: &str = "/dev/shm/of-root";
 const ORIGINAL: &str = "original";
 
-/// Arguments: the file, where to map it (`home` or `away`), and whether to try `mprotect`.
+/// A script that maps a file. Arguments: the file, where to map it (`home` or `away`), and whether to try `mprotect`.
 const MAPPER: &str = r#"
 import ctypes, mmap, os, sys
 path, mapped, action = sys.argv[1:]

@@ -1,4 +1,4 @@
-//! What cannot move is refused before it is stopped, with the reason.
+//! A program that cannot migrate is refused with a reason, before it is stopped.
 
 use std::fs;
 use std::io::Write;
@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use cluster_tests::lab::{Ground, Lab, LabNode, Program, Running, User, is_suspended, resume};
 use cluster_tests::support::{PATIENCE, cluster, migrate, place, wait_for};
 
-/// What others read from the file must be what it has written.
+/// Other processes must see the program's writes to the mapped file, so it cannot leave.
 pub(crate) fn mapped_file(ground: Ground) {
     let lab = cluster(ground, 2);
     let home = lab.node(1);
@@ -22,14 +22,14 @@ pub(crate) fn mapped_file(ground: Ground) {
         assert!(reason.contains("/tmp/data") && reason.contains("writable memory shared"), "{reason}");
         (stops(part.outer_pid), maps(part.outer_pid)) == before
     };
-    // It may run for reasons of its own; a stop would show each time.
-    assert!((0..ATTEMPTS).any(|_| is_left_alone()), "process {} has been stopped", part.pid);
+    // The process may be scheduled for other reasons, so retry. A stop by homing would show in every attempt.
+    assert!((0..ATTEMPTS).any(|_| is_left_alone()), "process {} was stopped by a refused move", part.pid);
     let why = home.homing(&["why", &part.pid.to_string()]).unwrap().text();
     assert!(why.contains("/tmp/data"), "{why}");
     assert!(lab.node(2).bodies().unwrap().is_empty());
 }
 
-/// However much stands in the way, whoever asked reads it, and so does the rest of the cluster.
+/// However many reasons there are, the refusal reaches the user and the rest of the cluster.
 pub(crate) fn many_reasons(ground: Ground) {
     let lab = cluster(ground, 2);
     let home = lab.node(1);
@@ -41,12 +41,12 @@ pub(crate) fn many_reasons(ground: Ground) {
     assert!(reason.contains("writable memory shared") && reason.contains("more reasons"), "{reason}");
     for node in lab.nodes() {
         let tells = || node.homing(&["events"]).unwrap().text().contains("cannot move");
-        wait_for("the event everywhere", tells);
+        wait_for("the refusal in every node's event log", tells);
     }
     lab.wait_for_members().unwrap();
 }
 
-/// Whoever is root at the guest would be root at home with it.
+/// A setuid-root program must not run at a guest, because root there could then act as root at home.
 pub(crate) fn setuid(ground: Ground) {
     let lab = Lab::new(ground, 2).unwrap();
     lab.start_distrustful(&[]).unwrap();
@@ -56,14 +56,15 @@ pub(crate) fn setuid(ground: Ground) {
     let mut running = home.exec(&shell).unwrap();
     migrate(&lab, running.pid(), "n2");
     writeln!(running.stdin().unwrap(), "go").unwrap();
-    wait_for("the program of root", || runs_as(&running, 0));
-    wait_for("the end of the body", || lab.node(2).bodies().unwrap().is_empty());
-    wait_for("its home in the list", || place(&lab, running.pid()).is_some_and(|(at, _)| at == "n1"));
+    wait_for("the process to become root", || runs_as(&running, 0));
+    wait_for("the body to exit", || lab.node(2).bodies().unwrap().is_empty());
+    wait_for("the process to be listed at home", || place(&lab, running.pid()).is_some_and(|(at, _)| at == "n1"));
     let refused = home.homing(&["move", &running.pid().to_string(), "n2"]).unwrap();
     assert_eq!(refused.code, NOT_ALLOWED, "{}", String::from_utf8_lossy(&refused.errors));
 }
 
-/// What a program may is looked at when it stands still: between the question and that it can have become another one.
+/// Credentials are checked when the program is frozen, because it may exec a setuid program after the move was
+/// requested.
 pub(crate) fn setuid_under_way(ground: Ground) {
     let lab = Lab::new(ground, 2).unwrap();
     lab.start_distrustful(&[("HOMING_FAIL", "home.to copy:stop")]).unwrap();
@@ -74,7 +75,7 @@ pub(crate) fn setuid_under_way(ground: Ground) {
         let mut running = home.exec(&Program::new("bash").args(&["-c", &script]).user(User::Worker)).unwrap();
         let order = home.start_homing(&["move", &running.pid().to_string(), "n2"]).unwrap();
         let stopped = || home.home_wardens().into_iter().find(|warden| is_suspended(*warden));
-        wait_for("a warden that is about to look at the program", || stopped().is_some());
+        wait_for("the home warden to pause before inspecting the program", || stopped().is_some());
         writeln!(running.stdin().unwrap(), "go").unwrap();
         running.wait_for_output(PATIENCE, |output| output == b"there\n").unwrap();
         assert!(runs_as(&running, uid));
@@ -82,13 +83,13 @@ pub(crate) fn setuid_under_way(ground: Ground) {
         let told = order.finish(PATIENCE).unwrap();
         let reason = String::from_utf8_lossy(&told.errors).into_owned();
         assert_ne!(told.code, 0, "{}", home.logs());
-        assert!(reason.contains("it runs ") && reason.contains("goes on at n1"), "{reason}");
-        wait_for("the end of what was made ready", || lab.node(2).bodies().unwrap().is_empty());
-        assert!(runs_as(&running, uid), "it goes on");
+        assert!(reason.contains("it runs ") && reason.contains("continues at n1"), "{reason}");
+        wait_for("the prepared body to be removed", || lab.node(2).bodies().unwrap().is_empty());
+        assert!(runs_as(&running, uid), "the program should keep running at home");
     }
 }
 
-/// What a program can do to itself while its memory is on its way holds it as before.
+/// A seccomp filter or CPU limit that a program sets while its memory is being copied still prevents the migration.
 pub(crate) fn tied_under_way(ground: Ground) {
     let lab = Lab::new(ground, 2).unwrap();
     lab.start_distrustful(&[("HOMING_FAIL", "home.to copy:stop")]).unwrap();
@@ -99,22 +100,22 @@ pub(crate) fn tied_under_way(ground: Ground) {
         let mut stdin = running.stdin().unwrap();
         let order = home.start_homing(&["move", &running.pid().to_string(), "n2"]).unwrap();
         let stopped = || home.home_wardens().into_iter().find(|warden| is_suspended(*warden));
-        wait_for("a warden that is about to look at the program", || stopped().is_some());
+        wait_for("the home warden to pause before inspecting the program", || stopped().is_some());
         writeln!(stdin, "go").unwrap();
         running.wait_for_output(PATIENCE, |output| output == b"there\n").unwrap();
         resume(stopped().unwrap());
         let told = order.finish(PATIENCE).unwrap();
         let reason = String::from_utf8_lossy(&told.errors).into_owned();
         assert_ne!(told.code, 0, "{}", home.logs());
-        assert!(reason.contains(expected) && reason.contains("goes on at n1"), "{reason}");
+        assert!(reason.contains(expected) && reason.contains("continues at n1"), "{reason}");
         writeln!(stdin, "on").unwrap();
         running.wait_for_output(PATIENCE, |output| output == b"there\non\n").unwrap();
     }
 }
 
-/// A program of `owner` that has his rights whoever starts it.
+/// Installs a setuid copy of `program` that belongs to `owner`.
 fn install_setuid(home: &LabNode, program: &str, owner: &str) {
-    // The lab's own file system gives nobody another user's rights.
+    // The lab's own file system does not allow setuid programs.
     home.run(&["mkdir", "-p", "/tmp/bin"]).unwrap();
     home.run(&["mount", "-t", "tmpfs", "tmpfs", "/tmp/bin"]).unwrap();
     home.run(&["install", "-o", owner, "-m", "4755", program, "/tmp/bin/setuid"]).unwrap();
@@ -124,7 +125,7 @@ fn runs_as(running: &Running, uid: u32) -> bool {
     fs::metadata(format!("/proc/{}", running.outer_pid())).is_ok_and(|of| of.uid() == uid)
 }
 
-/// Each of them is a reason of its own.
+/// A script with 1000 shared writable mappings, each of which is a separate reason for refusal.
 const MANY_MAPPINGS: &str = r#"
 import mmap, os, time
 file = os.open("/tmp/data", os.O_RDWR | os.O_CREAT)
@@ -165,10 +166,10 @@ print(input(), flush=True)
 input()
 "#;
 
-/// For Python.
+/// A Python script that only waits.
 const WAITS: &str = r#"import time; print("there", flush=True); time.sleep(4248)"#;
 
-/// Nothing tells any more who has started it.
+/// A script that sets all its user IDs to the effective one, which hides who started it.
 const BECOMES_ITS_OWNER: &str = r#"
 import os, time
 os.setresuid(*[os.geteuid()] * 3)
@@ -176,10 +177,10 @@ print("there", flush=True)
 time.sleep(4248)
 "#;
 
-/// The uid of `daemon` everywhere.
+/// UID of the user `daemon` on every system.
 const DAEMON: u32 = 1;
 
-/// How often a process that waits has been made to run: a stop and its end are two more.
+/// Returns a process's context switch counts. Stopping and resuming an idle process increases them.
 fn stops(pid: u32) -> String {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     status.lines().filter(|line| line.contains("ctxt_switches")).collect()
@@ -189,11 +190,11 @@ fn maps(pid: u32) -> String {
     fs::read_to_string(format!("/proc/{pid}/maps")).unwrap()
 }
 
-/// Refused moves during which it may happen to run.
+/// Number of attempts, because the process may happen to be scheduled during one.
 const ATTEMPTS: u32 = 5;
 
-/// Exit code: it cannot move now.
+/// Exit code of `homing move` when the migration is refused.
 const REFUSED: i32 = 6;
 
-/// Exit code: not by this user, or not this program.
+/// Exit code when this user or this program is not permitted to migrate.
 const NOT_ALLOWED: i32 = 4;

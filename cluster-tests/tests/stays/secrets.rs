@@ -1,4 +1,5 @@
-//! What a program keeps to itself is nowhere but in its memory, wherever it goes and whatever fails.
+//! A program's secrets never leak into logs, state files or other users' output, wherever it migrates and whatever
+//! fails.
 
 use std::fmt::Write as _;
 
@@ -7,7 +8,7 @@ use cluster_tests::support::{PATIENCE, cluster, migrate, restart, wait_for};
 
 pub(crate) fn planted(ground: Ground) {
     let lab = cluster(ground, 3);
-    // Agents and wardens say all that they can.
+    // Enable the most verbose logging in agents and wardens.
     restart(&lab, 1..=3, &[], &[("HOMING_LOG", "debug")]);
     let home = lab.node(1);
     home.write_file("/tmp/keeper", KEEPER.as_bytes()).unwrap();
@@ -25,19 +26,20 @@ pub(crate) fn planted(ground: Ground) {
         said += &outputs(&lab, &pid);
     }
     kill(home.agent_pid().unwrap());
-    wait_for("the end of the agent", || home.agent_pid().is_none());
+    wait_for("the agent to exit", || home.agent_pid().is_none());
     home.start_agent_with(&[], &[("HOMING_LOG", "debug")]).unwrap();
     lab.wait_for_members().unwrap();
     said += &outputs(&lab, &pid);
-    // Its owner and root read its arguments, also while it is away; its memory and its environment nobody.
+    // The owner and root can see the arguments, even while the program is away. No user can see its memory or
+    // environment.
     for user in [User::Root, User::Worker] {
-        wait_for("its arguments", || ask(home, user, &["ps", "--json"]).contains("planted-argument"));
+        wait_for("the arguments to be listed", || ask(home, user, &["ps", "--json"]).contains("planted-argument"));
         let listed = ask(home, user, &["ps", "--json"]);
         assert!(!listed.contains("planted-variable") && !listed.contains("planted-memory"), "{listed}");
     }
     kill(lab.node(2).guest_wardens()[0]);
     assert_ne!(keeper.finish(PATIENCE).unwrap().code, 0);
-    wait_for("word of its end", || ask(home, User::Root, &["events"]).contains("with status 75"));
+    wait_for("the loss in the event log", || ask(home, User::Root, &["events"]).contains("with status 75"));
     said += &outputs(&lab, &pid);
     assert!(said.len() > 1000 && !said.contains("planted-"), "{said}");
     for node in lab.nodes() {
@@ -47,14 +49,14 @@ pub(crate) fn planted(ground: Ground) {
             .unwrap()
             .finish(PATIENCE)
             .unwrap();
-        // What the program itself has written is at home.
+        // Only the file that the program itself wrote at home may contain the secret.
         let own = if node.name() == "n1" { "/tmp/kept" } else { "" };
-        assert_eq!(found.text(), own, "at {}", node.name());
-        println!("{}: {} bytes of logs, none of the secret's", node.name(), node.logs().len());
+        assert_eq!(found.text(), own, "files with secrets at {}", node.name());
+        println!("{}: no secret in {} bytes of logs", node.name(), node.logs().len());
     }
 }
 
-/// What those hear who are neither its owner nor root of its home.
+/// Returns the command output available to users other than the owner and home's root.
 fn outputs(lab: &Lab, pid: &str) -> String {
     let mut said = String::new();
     for node in lab.nodes() {
@@ -86,7 +88,7 @@ fn ask(node: &LabNode, user: User, args: &[&str]) -> String {
     finished.text() + &String::from_utf8_lossy(&finished.errors)
 }
 
-/// Its secret is in calls, too: a file and a pipe.
+/// A script whose secret also passes through system calls, on a file and a pipe.
 const KEEPER: &str = r#"
 import os, time
 secret = b'yromem-detnalp'[::-1]

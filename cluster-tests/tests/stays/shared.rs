@@ -1,4 +1,4 @@
-//! Memory that several processes share: they move together, and what they make away is shared there.
+//! Processes that share memory migrate together, and shared memory created at a guest works there.
 
 use std::io::Write;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use cluster_tests::programs::GuestProgram;
 use cluster_tests::support::{PATIENCE, cluster, migrate, nobody_is_away, place, wait_for};
 use tempfile::TempDir;
 
-/// Whichever of them is asked for, all go, and what they share is sent once.
+/// Moving any one of the processes migrates all of them, and their shared memory is sent once.
 pub(crate) fn together(ground: Ground) {
     let lab = cluster(ground, 2);
     let home = lab.node(1);
@@ -16,20 +16,20 @@ pub(crate) fn together(ground: Ground) {
     home.install(&GuestProgram::Sharing.build(directory.path()).unwrap(), "/tmp/sharing").unwrap();
     let running = home.exec(&Program::new("/tmp/sharing").args(&["100000000"])).unwrap();
     let child = running.child("sharing", PATIENCE).unwrap();
-    wait_for("all four", || {
+    wait_for("all four processes to be listed", || {
         lab.node(1).homing(&["ps", "--all"]).unwrap().text().matches("sharing").count() == 4
     });
     let moved = home.homing(&["move", &child.pid.to_string(), "n2"]).unwrap();
     assert_eq!(moved.code, 0, "{}", String::from_utf8_lossy(&moved.errors));
     for pid in [running.pid(), child.pid] {
-        wait_for("all at n2", || place(&lab, pid).is_some_and(|(at, _)| at == "n2"));
+        wait_for("the process to be listed at n2", || place(&lab, pid).is_some_and(|(at, _)| at == "n2"));
     }
     assert_eq!(lab.node(2).bodies().unwrap().len(), 4);
     migrate(&lab, running.pid(), "home");
-    wait_for("the end of the bodies", || nobody_is_away(&lab));
+    wait_for("the bodies to exit", || nobody_is_away(&lab));
 }
 
-/// Python's locks, pools, queues and named memory, begun away from home. Nothing of it brings the program back.
+/// Python's locks, pools, queues and named shared memory are created at a guest. None of them brings the program home.
 pub(crate) fn made_away(ground: Ground) {
     let lab = cluster(ground, 2);
     let home = lab.node(1);
@@ -54,7 +54,7 @@ pub(crate) fn made_away(ground: Ground) {
     assert_eq!(play(true), play(false));
 }
 
-/// Memory with a name is there for everybody at home: who opens it waits until its content is back.
+/// Named shared memory is visible to every process at home. An `open` blocks until the content has come home.
 pub(crate) fn wanted_at_home(ground: Ground) {
     let lab = cluster(ground, 2);
     let home = lab.node(1);
@@ -68,7 +68,7 @@ pub(crate) fn wanted_at_home(ground: Ground) {
     let reader = home.exec(&Program::new("head").args(&["-c", "12", "/dev/shm/board"])).unwrap();
     let read = reader.finish(PATIENCE).unwrap();
     assert_eq!(read.text(), "written away", "{}", String::from_utf8_lossy(&read.errors));
-    wait_for("the end of the body", || nobody_is_away(&lab));
+    wait_for("the body to exit", || nobody_is_away(&lab));
     let told = "came home by itself, for shared memory that others open";
     wait_for(told, || home.homing(&["events"]).unwrap().text().contains(told));
     writeln!(stdin, "end").unwrap();

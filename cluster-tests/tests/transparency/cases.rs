@@ -1,13 +1,13 @@
-//! The cases of `programs/transparency`, and what homing does for each to keep it exact.
+//! The cases of `programs/transparency`, and what homing must do in each to preserve native behaviour.
 
-/// What becomes of a program that is told to move at each of its stations.
+/// The expected outcome when a program is migrated at each of its pause points ("stations").
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Course {
-    /// It goes wherever it is sent, and stays there.
+    /// The program migrates to every target and stays there.
     Moves,
-    /// It leaves, and comes home by itself for this.
+    /// The program migrates, then comes home by itself for this reason.
     ComesHome(&'static str),
-    /// It is refused with these words.
+    /// The migration is refused with this message.
     Stays(&'static str),
 }
 
@@ -69,7 +69,7 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("sealed_memory", ComesHome("mseal")),
     ("sparse_memory", Moves),
     ("many_mappings", Moves),
-    ("too_many_mappings", Stays("no more than 30,000")),
+    ("too_many_mappings", Stays("at most 30,000")),
     ("too_many_mappings_that_were_made_away", ComesHome("shmdt")),
     ("stack_that_grows_during_a_move", Moves),
     ("guard_pages", Moves),
@@ -94,7 +94,7 @@ pub(crate) const ALL: &[(&str, Course)] = &[
     ("named_memory_after_a_kill", Moves),
     ("shared_memory_is_given_back", Moves),
     ("removed_segment", Moves),
-    ("segment_that_others_can_attach", Stays("others can attach")),
+    ("segment_that_others_can_attach", Stays("other processes can attach")),
     ("child_with_the_same_memory", ComesHome("clone with CLONE_VM")),
     // process.c
     ("first_thread_ends", ComesHome("the end of its first thread")),

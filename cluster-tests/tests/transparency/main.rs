@@ -1,4 +1,4 @@
-//! Small programs, one for each way in which a moved program could differ: each prints what it prints natively.
+//! Small programs, one for each behaviour that migration could change. Each must print the same output as natively.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
 
 mod cases;
@@ -21,10 +21,10 @@ fn main() -> ExitCode {
     cases::ALL
         .iter()
         .fold(Tests::new(), add)
-        .on_namespaces("a_file_that_root_may_not_read", settings::private_file)
-        .on_namespaces("a_file_that_root_may_not_open", settings::squashed_root)
-        .on_namespaces("name_caches_are_not_used_away", settings::name_caches)
-        .on_namespaces("a_mapped_file_ten_times_the_guests_memory", settings::large_file)
+        .on_namespaces("a_mapped_file_that_root_cannot_read_keeps_a_program_home", settings::private_file)
+        .on_namespaces("a_mapped_file_migrates_despite_root_squash", settings::squashed_root)
+        .on_namespaces("nscd_caches_are_not_mapped_while_away", settings::name_caches)
+        .on_namespaces("a_mapped_file_too_large_for_the_guest_brings_a_program_home", settings::large_file)
         .on_namespaces(
             "a_large_mapped_file_of_a_confined_program",
             settings::large_file_of_a_confined_program,
@@ -35,15 +35,15 @@ fn main() -> ExitCode {
         .on_namespaces("a_large_mapped_file_on_an_old_kernel", || {
             settings::large_file_with_private_pages(&[("HOMING_FAIL", "kernel:old")])
         })
-        .on_namespaces("memory_files_that_are_no_programs", settings::memfd_noexec)
-        .on_namespaces("protected_arguments_on_an_old_kernel", settings::protection_on_old_kernel)
-        .on_namespaces("a_crash_ends_the_program_if_its_return_fails", settings::crash_without_return)
+        .on_namespaces("shared_memory_migrates_with_memfd_noexec", settings::memfd_noexec)
+        .on_namespaces("protected_arguments_work_on_an_old_kernel", settings::protection_on_old_kernel)
+        .on_namespaces("a_crash_terminates_the_program_even_if_it_cannot_come_home", settings::crash_without_return)
         .on_namespaces("a_signal_before_the_first_call_dumps_the_body", settings::core_before_first_call)
         .on_namespaces("timeouts_hold_through_a_tracked_departure", settings::tracked_departure)
         .on_namespaces("timeouts_hold_through_a_departure_that_fails", settings::failed_departure)
-        .on_namespaces("a_sleep_goes_on_through_returns_that_fail", settings::failed_returns)
-        .on_namespaces("signals_come_after_a_hop_that_fails", settings::failed_hop)
-        .on_namespaces("anonymous_memory_over_a_file_stays_zero", settings::tracked_anonymous_memory)
+        .on_namespaces("a_sleep_is_not_restarted_by_failed_moves_home", settings::failed_returns)
+        .on_namespaces("signals_are_delivered_after_a_failed_move_between_guests", settings::failed_hop)
+        .on_namespaces("anonymous_memory_mapped_over_a_file_stays_zero", settings::tracked_anonymous_memory)
         .run()
 }
 
@@ -56,25 +56,25 @@ fn lab() -> Lab {
 
 fn compare(lab: &Lab, name: &str, course: Course) {
     let native = play(lab, name, |_, _| ());
-    assert!(native.1.contains(STATION) && !native.1.contains("wrong"), "natively: {}", native.1);
+    assert!(native.1.contains(STATION) && !native.1.contains("wrong"), "the native run failed: {}", native.1);
     let moved = play(lab, name, |pid, to| match (try_to_migrate(lab, pid, to), course) {
         (Err(said), Course::Stays(reason)) => assert!(said.contains(reason), "{said}"),
         (Ok(()), Course::Moves | Course::ComesHome(_)) => {}
-        (order, _) => panic!("{order:?}, expected {course:?}"),
+        (order, _) => panic!("the move returned {order:?}, expected {course:?}"),
     });
-    assert!(moved == native, "natively {native:?}, moved {}:\n{}\n{}", moved.0, moved.1, lab.node(1).logs());
+    assert!(moved == native, "the native run gave {native:?}, but the migrated run exited with {}:\n{}\n{}", moved.0, moved.1, lab.node(1).logs());
     let expected = if let Course::ComesHome(what) = course { vec![what] } else { Vec::new() };
     assert_eq!(homecomings(lab), expected);
 }
 
-/// Runs a case to its end; `visit` is called at each station with its pid and the next place.
+/// Runs a case to completion, and calls `on_pause` with its PID and the next target at each pause point.
 fn play(lab: &Lab, name: &str, visit: impl Fn(u32, &str)) -> (i32, String) {
     let program = Program::new(PROGRAM).args(&[name]).env("LARGE", &"x".repeat(ENVIRONMENT_BYTES));
     let mut running = lab.node(1).exec(&program).unwrap();
     let mut stdin = running.stdin().unwrap();
     for (passed, to) in ["n2", "n3", "home"].into_iter().cycle().enumerate() {
         let mut waits = false;
-        wait_for("a station, or the end", || {
+        wait_for("the program to pause or exit", || {
             waits = String::from_utf8_lossy(&running.output_so_far()).matches(STATION).count() > passed;
             waits || running.has_ended().unwrap()
         });
@@ -91,5 +91,5 @@ fn play(lab: &Lab, name: &str, visit: impl Fn(u32, &str)) -> (i32, String) {
 const PROGRAM: &str = "/tmp/transparency";
 const STATION: &str = "station";
 
-/// So that arguments and stack do not share a page.
+/// Size of a filler variable, so that the arguments and the stack do not share a page.
 const ENVIRONMENT_BYTES: usize = 9000;

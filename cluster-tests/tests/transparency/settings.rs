@@ -1,4 +1,4 @@
-//! Cases for which something must be special about the nodes.
+//! Cases that need a special node configuration.
 
 use std::io::Write;
 
@@ -18,7 +18,7 @@ pub(crate) fn private_file() {
     compare(&lab, "private_file_mapped_away", Course::ComesHome(reason));
 }
 
-/// The file system plays NFS with `root_squash`.
+/// The file system emulates NFS with `root_squash`.
 pub(crate) fn squashed_root() {
     let lab = lab();
     let server = lab
@@ -29,7 +29,8 @@ pub(crate) fn squashed_root() {
     compare(&lab, "private_file_that_is_read_everywhere", Course::Moves);
 }
 
-/// Away from home both headers send the library to the daemon's socket, and `mmap` fails with ENODEV.
+/// While the program is away, both nscd cache headers make the C library use the daemon's socket, and `mmap` fails with
+/// `ENODEV`.
 pub(crate) fn name_caches() {
     let lab = lab();
     let daemon =
@@ -66,7 +67,7 @@ pub(crate) fn large_file_of_a_confined_program() {
     assert_eq!((finished.code, finished.text().as_str()), (0, "station"));
 }
 
-/// The setting belongs to the PID namespace of a node. Kernels before 6.3 do not have it.
+/// `vm.memfd_noexec` is set per PID namespace, and so per node. Kernels before 6.3 do not have it.
 pub(crate) fn memfd_noexec() {
     let lab = lab();
     for node in lab.nodes() {
@@ -82,7 +83,7 @@ pub(crate) fn protection_on_old_kernel() {
     compare(&lab, "protected_arguments", Course::Moves);
 }
 
-/// The child still ends by its signal, without a core.
+/// The child is still killed by its signal, but writes no core dump.
 pub(crate) fn crash_without_return() {
     let lab = lab();
     restart(&lab, 2..=2, &[], &[("HOMING_FAIL", "pages:damage 1")]);
@@ -121,7 +122,7 @@ fn assert_timeouts_hold(lab: &Lab, departs: bool) {
     assert!(!output.contains("result -4,"), "a call has ended with EINTR: {output}");
 }
 
-/// A sleep that began anew with each of them would never end.
+/// If each failed migration restarted the sleep, it would never finish.
 pub(crate) fn failed_returns() {
     let lab = lab();
     restart(&lab, 2..=2, &[], &[("HOMING_FAIL", "pages:damage 1")]);
@@ -130,17 +131,17 @@ pub(crate) fn failed_returns() {
     migrate(&lab, running.pid(), "n2");
     writeln!(running.stdin().unwrap()).unwrap();
     let mut failures = 0;
-    wait_for("the end of the sleep", || {
+    wait_for("the sleep to finish", || {
         failures += usize::from(
-            try_to_migrate(&lab, running.pid(), "home").is_err_and(|said| said.contains("damaged")),
+            try_to_migrate(&lab, running.pid(), "home").is_err_and(|said| said.contains("corrupted")),
         );
         running.has_ended().unwrap()
     });
-    assert!(failures > 0, "no return has failed");
+    assert!(failures > 0, "no move home failed");
     assert_eq!(running.finish(PATIENCE).unwrap().code, 0);
 }
 
-/// Home has taken the handler's mask for the next guest by then.
+/// When the migration fails, home has already captured the handler's signal mask for the next guest.
 pub(crate) fn failed_hop() {
     play_with_failed_hop("handler_that_a_failed_move_meets");
 }
@@ -150,12 +151,12 @@ pub(crate) fn tracked_anonymous_memory() {
     play_with_failed_hop("anonymous_memory_over_a_file");
 }
 
-/// Runs a case with two stations, whose second migration fails after its memory was sent.
+/// Runs a case with two pause points, whose second migration fails after its memory was sent.
 fn play_with_failed_hop(name: &str) {
     let lab = lab();
     restart(&lab, 3..=3, &[], &[("HOMING_FAIL", "guest.accept:kill")]);
     let (code, output) = play(&lab, name, |pid, to| {
-        assert_eq!(try_to_migrate(&lab, pid, to).is_ok(), to == "n2", "the move to {to}");
+        assert_eq!(try_to_migrate(&lab, pid, to).is_ok(), to == "n2", "unexpected result of the move to {to}");
     });
     assert_eq!((code, output.as_str()), (0, "station\nstation"));
 }

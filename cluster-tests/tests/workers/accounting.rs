@@ -23,34 +23,34 @@ fn usage_is_summed(lab: &Lab) {
     let id = shell.submit("--mem 100M -- sh -c 'perl worker here & perl worker there & wait'");
     shell.migrate(shell.pid("there"), "n2");
     shell.write("go", "");
-    until(lab, "the end of the computation", || shell.read("here.done") + &shell.read("there.done") == "..");
-    let row = until_some(lab, "the usage of both workers", || {
+    until(lab, "both workers to finish computing", || shell.read("here.done") + &shell.read("there.done") == "..");
+    let row = until_some(lab, "the usage of both workers to be reported", || {
         let row = job(lab, &id);
         let is_complete =
             row["cpu_time_ms"].as_u64()? >= 1900 && row["memory_used_bytes"].as_u64()? >= 128 * MIB;
         is_complete.then_some(row)
     });
-    assert!(row["cpu_time_ms"].as_u64().unwrap() < 2900, "no worker counts twice: {row}");
-    assert!(row["memory_used_bytes"].as_u64().unwrap() < 192 * MIB, "no worker counts twice: {row}");
+    assert!(row["cpu_time_ms"].as_u64().unwrap() < 2900, "a worker's CPU time was counted twice: {row}");
+    assert!(row["memory_used_bytes"].as_u64().unwrap() < 192 * MIB, "a worker's memory was counted twice: {row}");
     assert_eq!(row["processes"], 3, "{row}");
     let mut nodes: Vec<String> = serde_json::from_value(row["nodes"].clone()).unwrap();
     nodes.sort();
     assert_eq!(nodes, ["n1", "n2"]);
     assert!(row["memory_limit_bytes"].is_null(), "{row}");
 
-    until(lab, "a note on the exceeded reservation", || note(lab, &id).contains(" it reserved"));
+    until(lab, "a note about the exceeded reservation", || note(lab, &id).contains(" it reserved"));
     shell.stop();
-    assert_eq!(shell.wait(&id), 0, "a reservation is not a limit");
+    assert_eq!(shell.wait(&id), 0, "exceeding a reservation should not kill the job");
 }
 
-/// Neither node has more than the limit.
+/// The job exceeds its limit in total, although it stays below it at each node.
 fn the_limit_holds_across_nodes(lab: &Lab) {
     let shell = Shell::new(lab, "limit");
     shell.write("script", "idle there 64 &\nuntil [ -e go ]; do sleep 0.1; done\nidle here 64\n");
     let id = shell.submit("--mem-limit 100M -- sh script");
     let there = shell.pid("there");
     shell.migrate(there, "n2");
-    until(lab, "the usage of the first worker", || {
+    until(lab, "the usage of the first worker to be reported", || {
         job(lab, &id)["memory_used_bytes"].as_u64() >= Some(64 * MIB)
     });
     let row = job(lab, &id);
@@ -60,11 +60,11 @@ fn the_limit_holds_across_nodes(lab: &Lab) {
     assert_eq!(shell.wait(&id), 137, "{}", report(lab));
     assert_eq!(job(lab, &id)["state"], "failed");
     assert!(note(lab, &id).starts_with("out of memory"), "{}", report(lab));
-    until(lab, "the end of the worker at n2", || !is_alive(lab, there));
+    until(lab, "the worker at n2 to exit", || !is_alive(lab, there));
     shell.wait_for_empty_guests();
 }
 
-/// A migration turns the pages that a child shares with its parent into copies: 256 MiB in all here.
+/// A migration turns the pages that a child shares with its parent into copies, 256 MiB in total here.
 fn copies_of_shared_pages_do_not_count(lab: &Lab) {
     let shell = Shell::new(lab, "forked");
     shell.write("parent", FORKS);
@@ -78,7 +78,7 @@ fn copies_of_shared_pages_do_not_count(lab: &Lab) {
     assert_eq!(shell.wait(&id), 0, "{}", report(lab));
 }
 
-/// Ten children of a shell at `n2` use a tenth of a second each, so no sample sees most of them.
+/// Ten children of a shell at `n2` each use 0.1 s of CPU time, so most of them start and exit between two samples.
 fn processes_that_ended_away_count(lab: &Lab) {
     let shell = Shell::new(lab, "ended");
     shell
@@ -91,7 +91,7 @@ fn processes_that_ended_away_count(lab: &Lab) {
     shell.migrate(shell.pid("there"), "n2");
     shell.write("go", "");
     shell.pid("done");
-    until(lab, "the CPU time of the children", || job(lab, &id)["cpu_time_ms"].as_u64() >= Some(1000));
+    until(lab, "the children's CPU time to be reported", || job(lab, &id)["cpu_time_ms"].as_u64() >= Some(1000));
     shell.stop();
     assert_eq!(shell.wait(&id), 0, "{}", report(lab));
 }
@@ -117,13 +117,13 @@ fn file_pages_and_forks_away_do_not_count(lab: &Lab) {
 fn stays_within(lab: &Lab, id: &str, bytes: Range<u64>) {
     for _ in 0..SAMPLES {
         let before = job(lab, id)["cpu_time_ms"].as_u64();
-        until(lab, "the next sample", || {
+        until(lab, "the next usage sample", || {
             let row = job(lab, id);
             assert_eq!(row["state"], "running", "{row}");
             row["cpu_time_ms"].as_u64() > before
         });
     }
-    until(lab, "a sum that counts the pages once", || {
+    until(lab, "a memory total that counts shared pages once", || {
         job(lab, id)["memory_used_bytes"].as_u64().is_some_and(|used| bytes.contains(&used))
     });
 }
@@ -149,7 +149,7 @@ os.wait(), os.wait()
 
 const MIB: u64 = 1 << 20;
 
-/// Two samples over the limit end a job, and the first one after a migration may be older than that.
+/// Samples to wait for. Two samples over the limit kill a job, and the first one after a migration may predate it.
 const SAMPLES: usize = 4;
 
 const ONE_SECOND: &str = r#"

@@ -7,21 +7,21 @@ use cluster_tests::lab::Lab;
 use crate::observe::{job, note, report, until};
 use crate::shell::{Shell, cluster};
 
-/// Two nodes of three cores each.
+/// Uses two nodes with three cores each.
 pub(crate) fn is_bounded() {
     let lab = cluster(2, &["--part", "--cpus", "3", "--speed", "1"]);
     cores_bound_an_array(&lab, 1, 6..=6);
-    // After one task for each node, two cores are free, but not at one node.
+    // After one task per node, two cores are free, but at different nodes.
     cores_bound_an_array(&lab, 2, 2..=3);
     tasks_that_cannot_leave_fill_their_home(&lab);
 }
 
-/// Each task counts the running tasks when it starts, so no excess escapes between two polls.
+/// Each task counts the running tasks when it starts, so an excess between two polls is not missed.
 fn cores_bound_an_array(lab: &Lab, cpus: u32, expected: RangeInclusive<usize>) {
     let shell = Shell::new(lab, &format!("array-of-{cpus}-cores"));
     shell.write("task", COUNTING_TASK);
     let id = shell.submit(&format!("--array 1-{TASKS} --cpus {cpus} -- sh task"));
-    until(lab, "a full cluster", || {
+    until(lab, "the cluster to fill up", || {
         let started = shell.read("counts").lines().count();
         started > *expected.end() || started >= *expected.start() && note(lab, &id).contains("core")
     });
@@ -29,18 +29,18 @@ fn cores_bound_an_array(lab: &Lab, cpus: u32, expected: RangeInclusive<usize>) {
     assert_eq!(shell.wait(&id), 0, "{}", report(lab));
     let counts: Vec<usize> = shell.read("counts").lines().map(|count| count.parse().unwrap()).collect();
     assert_eq!(counts.len(), TASKS);
-    assert!(expected.contains(counts.iter().max().unwrap()), "tasks at a time: {counts:?}");
+    assert!(expected.contains(counts.iter().max().unwrap()), "unexpected numbers of concurrent tasks: {counts:?}");
     assert_eq!(shell.read("cpus"), format!("{cpus}\n").repeat(TASKS));
 }
 
-/// The cores of `n2` are free, but a task at `n1` that cannot migrate has all of `n1`.
+/// The cores of `n2` are free, but a task that cannot migrate occupies all cores of `n1`.
 fn tasks_that_cannot_leave_fill_their_home(lab: &Lab) {
     let shell = Shell::new(lab, "held");
     let first = shell.submit("--cpus 3 -- mapped first");
-    until(lab, "the hold", || note(lab, &first).contains("shared with a file"));
+    until(lab, "the note that the first job cannot migrate", || note(lab, &first).contains("shared with a file"));
 
     let second = shell.submit("-- mapped second");
-    until(lab, "the reason why the second job waits", || {
+    until(lab, "the note that explains why the second job waits", || {
         assert_eq!(job(lab, &second)["state"], "waiting", "{}", report(lab));
         let note = note(lab, &second);
         note.contains("cannot leave") && note.contains("--home any")

@@ -1,4 +1,4 @@
-//! Which processes a run manages, and what `ps` shows of them.
+//! Which descendants of a run are managed, and how `ps` shows them.
 
 use cluster_tests::lab::{Lab, User, kill};
 use cluster_tests::support::PATIENCE;
@@ -17,7 +17,7 @@ pub(crate) fn are_managed() {
     ps_shows_tree_job_and_hold(&lab);
 }
 
-/// One daemon starts while the agent runs, the other while there is no agent. The run's first process is gone by then.
+/// One daemon starts while the agent runs, the other while no agent runs. The run's first process has exited by then.
 fn daemons_are_found(lab: &Lab) {
     let (shell, home) = (Shell::new(lab, "daemons"), lab.node(1));
     let idle = format!("{}/idle", programs::DIRECTORY);
@@ -30,7 +30,7 @@ fn daemons_are_found(lab: &Lab) {
     wait_until_managed(lab, first);
 
     kill(home.agent_pid().unwrap());
-    until(lab, "the end of the agent", || home.agent_pid().is_none());
+    until(lab, "the agent to exit", || home.agent_pid().is_none());
     shell.write("go", "");
     let second = shell.pid("second");
     home.start_agent().unwrap();
@@ -41,14 +41,14 @@ fn daemons_are_found(lab: &Lab) {
         assert!(status.contains("\nTracerPid:\t0\n") && status.contains("\nSeccomp:\t0\n"), "{status}");
     }
     shell.stop();
-    until(lab, "the end of the daemons", || !is_alive(lab, first) && !is_alive(lab, second));
+    until(lab, "the daemons to exit", || !is_alive(lab, first) && !is_alive(lab, second));
 }
 
 fn the_mark_of_another_user_is_ignored(lab: &Lab) {
     let shell = Shell::new(lab, "mark");
     let run = shell.start("homing run -- idle owner");
     let mark = mark_of(lab, shell.pid("owner"));
-    assert!(mark >= 1 << 62, "{mark}");
+    assert!(mark >= 1 << 62, "unexpected run marker {mark}");
     let other_user = "setpriv --reuid 64000 --regid 64000 --clear-groups";
     let copy = format!("{other_user} bash -c 'ulimit -S -x {mark} || exit; idle stranger & wait'");
     let copy = shell.start_as(User::Root, &copy);
@@ -68,13 +68,13 @@ fn alone_manages_one_process(lab: &Lab) {
     shell.finish(run);
 }
 
-/// The orphan is started with `launcher`, which may make it a run of its own.
+/// The orphan is started with `launcher`, which may make it a separate run.
 fn an_orphan_is_confined(lab: &Lab, name: &str, launcher: &str) {
     let shell = Shell::new(lab, name);
     shell.write("orphan", OPENS_ON_SIGNAL);
     let mut run = shell.start(&format!("homing run --confine compute -- sh -c '{launcher} perl orphan &'"));
     let orphan = shell.pid("orphan");
-    until(lab, "the end of the parent", || run.has_ended().unwrap());
+    until(lab, "the parent to exit", || run.has_ended().unwrap());
     wait_until_managed(lab, orphan);
     let why = shell.why(orphan);
     assert!(why["confined"].as_str().is_some_and(|profile| profile.contains("compute")), "{why}");
@@ -92,10 +92,10 @@ fn ps_shows_tree_job_and_hold(lab: &Lab) {
     let [outer, inner, leaf, held] = ["outer", "inner", "leaf", "held"].map(|name| shell.pid(name));
 
     for (pid, parent) in [(inner, outer), (leaf, inner), (held, outer)] {
-        let entry = until_some(lab, "the lineage of a descendant", || lineage(lab, pid));
+        let entry = until_some(lab, "the descendant's parent and job to be listed", || lineage(lab, pid));
         assert!(entry["parent"] == parent && entry["job"] == task.as_str(), "{entry}");
     }
-    let hold = until_some(lab, "the hold", || lineage(lab, held)?["hold"].as_str().map(str::to_owned));
+    let hold = until_some(lab, "the reason why the process cannot migrate", || lineage(lab, held)?["hold"].as_str().map(str::to_owned));
     assert!(hold.contains("shared with a file"), "{hold}");
     assert!(lineage(lab, leaf).unwrap()["hold"].is_null());
 
@@ -109,7 +109,7 @@ fn ps_shows_tree_job_and_hold(lab: &Lab) {
     assert!([outer, inner, leaf, held].into_iter().all(|pid| has_cell(row(pid), &task)), "{table}");
     let commands = [(outer, "sh outer"), (inner, "sh inner"), (leaf, "/usr/bin/perl")];
     let [first, second, third] = commands.map(|(pid, command)| row(pid).find(command));
-    assert!(first.is_some() && first < second && second < third, "commands are indented by depth:\n{table}");
+    assert!(first.is_some() && first < second && second < third, "commands should be indented by depth:\n{table}");
     assert!(row(held).contains("cannot migrate: ") && !row(leaf).contains("cannot migrate"), "{table}");
     shell.stop();
     assert_eq!(shell.wait(&job), 0);
@@ -117,10 +117,11 @@ fn ps_shows_tree_job_and_hold(lab: &Lab) {
 
 #[track_caller]
 fn wait_until_managed(lab: &Lab, pid: u32) {
-    until(lab, &format!("process {pid} in ps"), || process(lab, pid).is_some());
+    until(lab, &format!("process {pid} to be listed by ps"), || process(lab, pid).is_some());
 }
 
-/// Once the agent has found a descendant that started later, it has also inspected this process.
+/// Asserts that a process is not managed. Once the agent has found a descendant that started later, it has also
+/// inspected this one.
 #[track_caller]
 fn assert_unmanaged(shell: &Shell<'_>, pid: u32) {
     let later = shell.start("homing run -- sh -c 'idle later & wait'");
@@ -130,7 +131,7 @@ fn assert_unmanaged(shell: &Shell<'_>, pid: u32) {
     shell.finish(later);
 }
 
-/// The soft `RLIMIT_LOCKS` of a process.
+/// Returns a process's run marker, which is its soft `RLIMIT_LOCKS`.
 fn mark_of(lab: &Lab, pid: u32) -> u64 {
     let limits = proc_file(lab, pid, "limits");
     let values = limits.lines().find_map(|line| line.strip_prefix("Max file locks")).unwrap();

@@ -19,20 +19,21 @@ pub(crate) fn born_away() {
     a_family_that_crowds_its_guest_splits(&lab);
 }
 
-/// One worker would gain from a core of its own. The pool gains nothing on another single core, until home has other work.
+/// One worker would gain from having its own core. The pool as a whole gains nothing on another single core until home
+/// has other work.
 fn a_pool_is_judged_as_one(lab: &Lab) {
     let shell = Shell::new(lab, "pool");
     shell.write("pool.py", POOL);
     let run = shell.start("homing run -- python3 pool.py");
     let workers = ["1", "2", "3"].map(|name| shell.pid(name));
-    until(lab, "time for the balancer to judge the pool", || {
+    until(lab, "the balancer to have evaluated the pool", || {
         let events = text(lab, &["events"]);
         assert!(!events.contains(": moved "), "{events}");
         workers.iter().all(|&pid| home_ticks(lab, pid) >= JUDGED_TICKS)
     });
 
     let crowd = Crowd::start(lab, "pool-crowd");
-    until(lab, "the whole pool at one guest", || {
+    until(lab, "the whole pool to migrate to one guest", || {
         let guest = guest_of(lab, run.pid());
         guest.is_some() && workers.iter().all(|&pid| guest_of(lab, pid) == guest)
     });
@@ -43,15 +44,15 @@ fn a_pool_is_judged_as_one(lab: &Lab) {
     shell.wait_for_empty_guests();
 }
 
-/// A younger run that is not pinned leaves, which shows that the pinned workers had the opportunity.
+/// A newer, unpinned run migrates, which shows that the pinned workers could have migrated too.
 fn pin_holds_the_whole_run(lab: &Lab) {
     let crowd = Crowd::start(lab, "pinned");
     let shell = Shell::new(lab, "unpinned");
     let run = shell.start("homing run -- sh -c 'compute 1 & wait'");
     let free = shell.pid("1");
-    until(lab, "the unpinned worker at a guest", || guest_of(lab, free).is_some());
+    until(lab, "the unpinned worker to migrate", || guest_of(lab, free).is_some());
     shell.finish(run);
-    until(lab, "time for the balancer to judge the pinned workers", || {
+    until(lab, "the balancer to have evaluated the pinned workers", || {
         crowd.workers.iter().all(|&pid| home_ticks(lab, pid) >= JUDGED_TICKS || guest_of(lab, pid).is_some())
     });
     for pid in crowd.workers {
@@ -60,7 +61,7 @@ fn pin_holds_the_whole_run(lab: &Lab) {
     }
 
     crowd.shell.run(&format!("homing unpin {}", crowd.run.pid()));
-    until(lab, "a released worker at a guest", || {
+    until(lab, "a worker to migrate after unpinning", || {
         crowd.workers.iter().any(|&pid| guest_of(lab, pid).is_some())
     });
     crowd.finish();
@@ -74,16 +75,16 @@ fn a_family_moved_by_hand_keeps_its_children(lab: &Lab) {
     shell.migrate(shell.pid("launcher"), "n2");
     shell.write("go", "");
     let workers = ["1", "2", "3", "4"].map(|name| shell.pid(name));
-    until(lab, "time for the balancer to judge the workers at n2", || {
+    until(lab, "the balancer to have evaluated the workers at n2", || {
         assert!(!text(lab, &["events"]).contains("by itself"), "{}", report(lab));
         ticks(lab, 2).values().filter(|&&ticks| ticks >= JUDGED_TICKS).count() >= workers.len()
     });
-    assert_eq!(ticks(lab, 2).len(), workers.len() + 1, "the launcher and its workers\n{}", report(lab));
+    assert_eq!(ticks(lab, 2).len(), workers.len() + 1, "expected the launcher and its workers at n2\n{}", report(lab));
     assert_eq!(shell.finish(run), shell.run(command));
     shell.wait_for_empty_guests();
 }
 
-/// `how` is `exec` or `fork`.
+/// Checks that the workers of a migrated launcher spread. `how` is `exec` or `fork`.
 fn workers_of_a_migrated_script_spread(lab: &Lab, how: &str) {
     let crowd = Crowd::start(lab, &format!("{how}-crowd"));
     let shell = Shell::new(lab, how);
@@ -91,18 +92,18 @@ fn workers_of_a_migrated_script_spread(lab: &Lab, how: &str) {
     let command = format!("perl launcher {}", [how; 6].join(" "));
     let run = shell.start(&format!("homing run -- {command}"));
     let launcher = shell.pid("launcher");
-    until(lab, "the launcher at a guest", || guest_of(lab, launcher).is_some());
+    until(lab, "the launcher to migrate", || guest_of(lab, launcher).is_some());
     crowd.finish();
 
     shell.write("go", "");
-    until(lab, "workers at all nodes", || all_nodes_compute(lab));
+    until(lab, "workers to compute at all nodes", || all_nodes_compute(lab));
     let output = shell.finish(run);
     assert_eq!(output.lines().count(), 6, "{output}");
     assert_eq!(output, shell.run(&command));
     shell.wait_for_empty_guests();
 }
 
-/// Two forked workers are no pool, so both are born at the launcher's guest, which has one core.
+/// Two forked workers are not a pool, so both start at the launcher's guest, which has one core.
 fn a_family_that_crowds_its_guest_splits(lab: &Lab) {
     let crowd = Crowd::start(lab, "pair-crowd");
     let shell = Shell::new(lab, "pair");
@@ -110,18 +111,18 @@ fn a_family_that_crowds_its_guest_splits(lab: &Lab) {
     let command = "perl launcher fork fork";
     let run = shell.start(&format!("homing run -- {command}"));
     let launcher = shell.pid("launcher");
-    until(lab, "the launcher at a guest", || guest_of(lab, launcher).is_some());
-    // The crowd keeps the launcher from returning for its own benefit before it has forked.
+    until(lab, "the launcher to migrate", || guest_of(lab, launcher).is_some());
+    // The background load keeps the balancer from bringing the launcher home before it has forked.
     shell.write("go", "");
     let workers = ["1", "2"].map(|name| shell.pid(name));
     crowd.finish();
 
-    until(lab, "the workers at different nodes", || {
+    until(lab, "the workers to run at different nodes", || {
         let [one, other] =
             workers.map(|pid| process(lab, pid).filter(|process| process["state"] != "moving"));
         one.zip(other).is_some_and(|(one, other)| one["at"] != other["at"])
     });
-    assert!(text(lab, &["events"]).contains("2 of its processes compute at"), "{}", report(lab));
+    assert!(text(lab, &["events"]).contains("2 of its processes are busy at"), "{}", report(lab));
     assert_eq!(shell.finish(run), shell.run(command));
     shell.wait_for_empty_guests();
 }
@@ -149,7 +150,8 @@ impl<'a> Crowd<'a> {
     }
 }
 
-/// CPU time after which the balancer has considered a process several times: it starts at half a second.
+/// CPU time in ticks after which the balancer has considered a process several times; it starts considering at half a
+/// second.
 const JUDGED_TICKS: u64 = 150;
 
 const CROWD: &str = "
@@ -159,7 +161,7 @@ for n in 1 2 3; do compute $n & done
 wait
 ";
 
-/// Computes until the file `go` exists. Then it starts a worker for each argument, with or without `exec`.
+/// A script that computes until the file `go` exists, then starts a worker for each argument, with or without `exec`.
 const LAUNCHER: &str = r#"
 open my $file, '>', 'launcher.pid' or die "launcher.pid: $!";
 print $file "$$\n";

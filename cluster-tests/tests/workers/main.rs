@@ -1,4 +1,5 @@
-//! The workers of a program or a job: all descendants are managed, spread by load, and end with their job.
+//! Worker processes of a program or job: all descendants are managed, are balanced by load, and terminate with their
+//! job.
 //!
 //! Tests whose names contain `by_load::` depend on how the CPUs are shared, so nextest runs them alone.
 #![allow(clippy::unwrap_used, reason = "a test without the built-in harness")]
@@ -26,14 +27,14 @@ type Test = (&'static str, fn());
 fn main() -> ExitCode {
     let short: [Test; 9] = [
         ("descendants_of_a_run_are_managed", descendants::are_managed),
-        ("kill_and_move_reach_a_whole_job_and_cancel_its_leftovers", termination::whole_tree),
-        ("cancel_and_time_limit_end_a_whole_job_across_an_agent_restart", termination::cancel_and_time_limit),
-        ("nothing_of_an_attempt_outlives_it", termination::retry),
-        ("a_worker_lost_with_its_guest_ends_its_job", termination::lost_worker),
-        ("cpu_time_and_memory_of_a_job_are_sums_across_nodes", accounting::across_nodes),
-        ("the_queue_admits_no_more_than_can_run", admission::is_bounded),
-        ("by_load::a_pool_moves_as_one_and_a_pinned_run_stays", families::pool_and_pin),
-        ("by_load::workers_born_away_spread_unless_moved_by_hand", families::born_away),
+        ("kill_move_and_cancel_reach_all_processes_of_a_job", termination::whole_tree),
+        ("cancel_and_time_limit_kill_a_whole_job_across_an_agent_restart", termination::cancel_and_time_limit),
+        ("no_process_of_an_attempt_survives_into_the_retry", termination::retry),
+        ("a_job_is_lost_when_one_of_its_workers_is_lost", termination::lost_worker),
+        ("cpu_time_and_memory_of_a_job_are_summed_across_nodes", accounting::across_nodes),
+        ("the_queue_admits_no_more_tasks_than_can_run", admission::is_bounded),
+        ("by_load::a_pool_migrates_together_and_a_pinned_run_stays", families::pool_and_pin),
+        ("by_load::workers_spawned_at_a_guest_spread_unless_moved_manually", families::born_away),
     ];
     let mut tests = short.into_iter().fold(Tests::new(), |tests, (name, run)| tests.on_namespaces(name, run));
     tests = tests.on(Ground::Containers, "by_load::a_script_xargs_and_an_array_use_all_nodes", spread::light);

@@ -1,4 +1,4 @@
-//! What the agent of `n1` reports, what `/proc` shows, and waiting for either.
+//! Helpers that query the agent of `n1` and `/proc`, and wait for conditions on them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,75 +25,75 @@ pub(crate) fn until_some<T>(lab: &Lab, what: &str, mut poll: impl FnMut() -> Opt
         if let Some(value) = poll() {
             return value;
         }
-        assert!(Instant::now() < deadline, "{what}: not within {patience:?}\n{}", report(lab));
+        assert!(Instant::now() < deadline, "timed out after {patience:?} waiting for {what}\n{}", report(lab));
         thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// The deadline of every wait. The heavy workloads need longer on a fraction of a core.
+/// Returns the timeout for every wait. The heavy workloads need longer on a fraction of a core.
 pub(crate) fn patience() -> Duration {
     if is_full() { 5 * PATIENCE } else { PATIENCE }
 }
 
-/// The state of the cluster, for the message of a failure.
+/// Describes the state of the cluster, for failure messages.
 pub(crate) fn report(lab: &Lab) -> String {
     [text(lab, &["ps"]), text(lab, &["jobs", "--all"]), text(lab, &["events"])].join("\n")
 }
 
-/// The output of a `homing` command of root. It runs outside a container's CPU quota.
+/// Runs a `homing` command as root, outside any container's CPU quota, and returns its output.
 pub(crate) fn text(lab: &Lab, args: &[&str]) -> String {
     String::from_utf8(lab.node(1).homing(args).unwrap().output).unwrap()
 }
 
-/// The entry of a managed process in `ps --json`.
+/// Returns the entry of a managed process in `ps --json`.
 pub(crate) fn process(lab: &Lab, pid: u32) -> Option<Value> {
     list(lab, &["ps", "--json"], "processes").into_iter().find(|process| process["pid"] == pid)
 }
 
-/// The parent, job and hold of a managed process.
+/// Returns the parent, job and migration blocker of a managed process.
 pub(crate) fn lineage(lab: &Lab, pid: u32) -> Option<Value> {
     list(lab, &["ps", "--json"], "lineage").into_iter().find(|entry| entry["process"]["pid"] == pid)
 }
 
-/// The node at which a managed process runs, unless it is at home or moving.
+/// Returns the guest at which a managed process runs, or `None` if it is at home or migrating.
 pub(crate) fn guest_of(lab: &Lab, pid: u32) -> Option<String> {
     let process = process(lab, pid).filter(|process| process["state"] == "away")?;
     process["at"].as_str().map(str::to_owned)
 }
 
-/// The row of a job in `jobs --all`, or null.
+/// Returns the row of a job in `jobs --all`, or null.
 pub(crate) fn job(lab: &Lab, id: &str) -> Value {
     let rows = list(lab, &["jobs", "--all", "--json"], "jobs");
     rows.into_iter().find(|row| row["id"] == id).unwrap_or_default()
 }
 
-/// Whether `jobs` lists a job without `--all`.
+/// Returns whether `jobs` lists a job without `--all`.
 pub(crate) fn is_listed(lab: &Lab, id: &str) -> bool {
     list(lab, &["jobs", "--json"], "jobs").iter().any(|row| row["id"] == id)
 }
 
-/// The note of a job.
+/// Returns the note in a job's row.
 pub(crate) fn note(lab: &Lab, id: &str) -> String {
     job(lab, id)["note"].as_str().unwrap_or_default().to_owned()
 }
 
-/// A file in `/proc/PID` at `n1`, or an empty string if the process is gone.
+/// Reads a file in `/proc/PID` at `n1`, or returns an empty string if the process is gone.
 pub(crate) fn proc_file(lab: &Lab, pid: u32, name: &str) -> String {
     let content = lab.node(1).read_file(&format!("/proc/{pid}/{name}"));
     String::from_utf8_lossy(&content.unwrap_or_default()).into_owned()
 }
 
-/// Whether a process of `n1`, or its deputy, exists and is not a zombie.
+/// Returns whether a process of `n1`, or its deputy, exists and is not a zombie.
 pub(crate) fn is_alive(lab: &Lab, pid: u32) -> bool {
     stat_field(lab, pid, STAT_STATE).is_some_and(|state| state != "Z")
 }
 
-/// The user time that a process has spent at `n1`, in clock ticks.
+/// Returns the user time that a process has spent at `n1`, in clock ticks.
 pub(crate) fn home_ticks(lab: &Lab, pid: u32) -> u64 {
     stat_field(lab, pid, STAT_USER_TIME).and_then(|ticks| ticks.parse().ok()).unwrap_or(0)
 }
 
-/// The user time of each of the user's processes that runs at a node, in clock ticks by PID.
+/// Returns the user time, in clock ticks by PID, of each of the user's processes at a node.
 pub(crate) fn ticks(lab: &Lab, number: usize) -> BTreeMap<u32, u64> {
     let node = lab.node(number);
     if number > 1 {
@@ -106,7 +106,8 @@ pub(crate) fn ticks(lab: &Lab, number: usize) -> BTreeMap<u32, u64> {
     pids.map(|pid| (pid, home_ticks(lab, pid))).collect()
 }
 
-/// Whether the user's processes compute at all nodes during one interval. The kernel is asked, not homing.
+/// Returns whether the user's processes compute at all nodes during one interval, according to the kernel rather than
+/// homing.
 pub(crate) fn all_nodes_compute(lab: &Lab) -> bool {
     let sample = || (1..=lab.nodes().len()).map(|number| ticks(lab, number)).collect::<Vec<_>>();
     let before = sample();
@@ -122,7 +123,7 @@ fn list(lab: &Lab, args: &[&str], key: &str) -> Vec<Value> {
     listed[key].as_array().unwrap().clone()
 }
 
-/// A field of `/proc/PID/stat`, numbered as in proc(5).
+/// Returns a field of `/proc/PID/stat`, numbered as in proc(5).
 fn stat_field(lab: &Lab, pid: u32, number: usize) -> Option<String> {
     let stat = proc_file(lab, pid, "stat");
     stat.rsplit_once(')')?.1.split_whitespace().nth(number - STAT_STATE).map(str::to_owned)
@@ -131,7 +132,7 @@ fn stat_field(lab: &Lab, pid: u32, number: usize) -> Option<String> {
 const STAT_STATE: usize = 3;
 const STAT_USER_TIME: usize = 14;
 
-/// Most polls start a process and make the agent work, which takes CPU time from the workers.
+/// Long, because most polls start a process and load the agent, which takes CPU time from the workers.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);

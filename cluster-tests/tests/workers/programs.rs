@@ -1,4 +1,4 @@
-//! The small programs that the tests start. All end when the file `stop` appears in their working directory.
+//! The small programs that the tests start. All exit when the file `stop` appears in their working directory.
 //!
 //! That directory exists at home only, so a worker that is away sees the file only if its calls are forwarded.
 
@@ -15,7 +15,7 @@ pub(crate) fn install(node: &LabNode) {
     }
 }
 
-/// First in the `PATH` of every command of a test.
+/// Directory of the programs, which comes first in the `PATH` of every test command.
 pub(crate) const DIRECTORY: &str = "/tmp/bin";
 
 /// `idle NAME [MIB]` fills that much memory, writes its PID to `NAME.pid` and sleeps.

@@ -1,4 +1,4 @@
-//! What the user `worker` does at `n1`, in a directory that belongs to one check.
+//! Runs commands as the user `worker` at `n1`, in a separate directory for each check.
 
 use cluster_tests::lab::{Finished, Ground, Lab, Program, Running, User};
 use cluster_tests::support::{PATIENCE, nobody_is_away, try_to_migrate};
@@ -15,10 +15,10 @@ pub(crate) fn cluster(nodes: u8, flags: &[&str]) -> Lab {
     lab
 }
 
-/// Agent flags for a cluster in which processes move by hand only.
+/// Agent flags for a cluster without automatic load balancing.
 pub(crate) const BY_HAND: &[&str] = &["--no-balance"];
 
-/// Agent flags for nodes of one core each, between which processes move by load.
+/// Agent flags for single-core nodes with automatic load balancing.
 pub(crate) const ONE_CORE: &[&str] = &["--part", "--cpus", "1", "--speed", "1"];
 
 /// A working directory at `n1`, and the commands that run in it.
@@ -71,10 +71,10 @@ impl<'a> Shell<'a> {
         until_some(self.lab, &file, || self.read(&file).strip_suffix('\n')?.parse().ok())
     }
 
-    /// Moves a process by hand, after any move that is already under way.
+    /// Migrates a process manually, retrying while another migration is in progress.
     #[track_caller]
     pub(crate) fn migrate(&self, pid: u32, to: &str) {
-        until(self.lab, "a move by hand", || match try_to_migrate(self.lab, pid, to) {
+        until(self.lab, "a manual migration", || match try_to_migrate(self.lab, pid, to) {
             Ok(()) => true,
             Err(reason) if reason.contains("busy: moving") => false,
             Err(reason) => panic!("{reason}"),
@@ -101,7 +101,7 @@ impl<'a> Shell<'a> {
         serde_json::from_str(&self.run(&format!("homing why {pid} --json"))).unwrap()
     }
 
-    /// Tells the programs in this directory to end.
+    /// Creates the `stop` file, which makes the programs in this directory exit.
     pub(crate) fn stop(&self) {
         self.write("stop", "");
     }
@@ -116,7 +116,7 @@ impl<'a> Shell<'a> {
     /// Waits until no guest has a body or a warden left.
     #[track_caller]
     pub(crate) fn wait_for_empty_guests(&self) {
-        until(self.lab, "empty guests", || nobody_is_away(self.lab));
+        until(self.lab, "the guests to be empty", || nobody_is_away(self.lab));
     }
 }
 

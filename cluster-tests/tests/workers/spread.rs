@@ -1,4 +1,4 @@
-//! Unchanged programs fill a cluster of four containers and give their native output.
+//! Unmodified programs spread over a cluster of four containers and give the same output as natively.
 
 use cluster_tests::lab::{Ground, Lab, Limit, tighten};
 
@@ -7,7 +7,7 @@ use crate::programs;
 use crate::shell::{Shell, succeeded};
 use crate::workloads::{SCRIPT, SMALL_BUILD, Workload, XARGS};
 
-/// The workloads that need no extra packages. They share a lab, because containers are slow to start.
+/// Runs the workloads that need no extra packages. They share a lab, because containers are slow to start.
 pub(crate) fn light(ground: Ground) {
     let lab = four_nodes(ground);
     uses_all_nodes(&lab, &SCRIPT);
@@ -34,13 +34,13 @@ fn uses_all_nodes(lab: &Lab, workload: &Workload) {
     let shell = prepare(lab, workload);
     let mut running = shell.start(&format!("homing run -- {}", workload.command));
     let mut has_spread = false;
-    until(lab, "work at all nodes", || {
+    until(lab, "the workload to compute at all nodes", || {
         has_spread = all_nodes_compute(lab);
         has_spread || running.has_ended().unwrap()
     });
     shell.stop();
     let output = succeeded(&running.finish(patience()).unwrap());
-    assert!(has_spread, "it ended before it used all nodes\n{}", report(lab));
+    assert!(has_spread, "the workload exited before it used all nodes\n{}", report(lab));
     assert_native(&shell, workload, &output);
     shell.wait_for_empty_guests();
 }
@@ -50,7 +50,7 @@ fn array_uses_all_nodes(lab: &Lab) {
     let shell = Shell::new(lab, "array");
     shell.write("task", "result=$(compute \"$HOMING_TASK\") || exit\necho \"task $HOMING_TASK: $result\"\n");
     let job = shell.submit(&format!("--array 1-{TASKS} -- bash task"));
-    until(lab, "work at all nodes", || all_nodes_compute(lab));
+    until(lab, "the tasks to compute at all nodes", || all_nodes_compute(lab));
     shell.stop();
     assert_eq!(shell.wait(&job), 0, "{}", report(lab));
     let logs: String = (1..=TASKS).map(|task| text(lab, &["logs", &format!("{job}_{task}")])).collect();
@@ -73,7 +73,7 @@ fn assert_native(shell: &Shell<'_>, workload: &Workload, output: &str) {
     assert_eq!(output, native);
 }
 
-/// Each agent finds its node's CPU quota by itself.
+/// Starts four nodes with CPU quotas, which each agent detects by itself.
 fn four_nodes(ground: Ground) -> Lab {
     let lab = Lab::new(ground, 4).unwrap();
     for node in lab.nodes() {
@@ -84,8 +84,8 @@ fn four_nodes(ground: Ground) -> Lab {
     lab
 }
 
-/// Four such nodes leave a part of a two-core machine to the test.
+/// CPU quota per node, in thousandths of a core. Four such nodes leave part of a two-core machine to the test.
 const QUOTA_THOUSANDTHS: u32 = 450;
 
-/// More than the cluster has cores, so that some wait in the queue.
+/// More tasks than the cluster has cores, so that some wait in the queue.
 const TASKS: u32 = 6;

@@ -1,4 +1,4 @@
-//! A job is its whole process tree: signals, moves and its end reach every descendant.
+//! A job is its whole process tree: signals, migrations and termination reach every descendant.
 
 use cluster_tests::lab::{Lab, kill};
 use cluster_tests::support::restart;
@@ -14,7 +14,8 @@ pub(crate) fn whole_tree() {
     leftovers_run_on_until_cancelled(&lab);
 }
 
-/// The agents die between SIGTERM and SIGKILL. Both jobs run at the same time, so that the grace period passes once.
+/// The agents are restarted between SIGTERM and SIGKILL. Both jobs run concurrently, so that the test waits for the
+/// grace period only once.
 pub(crate) fn cancel_and_time_limit() {
     let lab = cluster(2, BY_HAND);
     let limited = Tree::submit(&lab, "limited", "--time-limit 10s", "exec idle leader", Sigterm::Ignored);
@@ -26,12 +27,12 @@ pub(crate) fn cancel_and_time_limit() {
 
     for (tree, status) in [(&limited, 124), (&cancelled, 143)] {
         assert_eq!(tree.shell.wait(&tree.job), status, "{}", report(&lab));
-        assert_eq!(tree.alive(), [0_u32; 0], "the status is reported after the last process has ended");
+        assert_eq!(tree.alive(), [0_u32; 0], "the status should be reported only after the last process has exited");
     }
     limited.shell.wait_for_empty_guests();
 }
 
-/// The second attempt itself looks for processes of the first, as soon as it starts.
+/// As soon as it starts, the second attempt checks for surviving processes of the first.
 pub(crate) fn retry() {
     let lab = cluster(2, BY_HAND);
     let shell = Shell::new(&lab, "retry");
@@ -46,7 +47,7 @@ pub(crate) fn retry() {
 pub(crate) fn lost_worker() {
     let lab = cluster(2, BY_HAND);
     let shell = Shell::new(&lab, "lost");
-    // One script ends with status 0 as soon as its worker is gone; the other would go on.
+    // One script exits with status 0 as soon as its worker is gone; the other would keep running.
     for (worker, rest) in [("first", "exit 0"), ("second", "idle rest")] {
         let id = shell.submit(&format!("-- sh -c 'idle {worker}; {rest}'"));
         shell.migrate(shell.pid(worker), "n2");
@@ -67,16 +68,16 @@ fn kill_reaches_all(lab: &Lab, signal: &str, sigterm: Sigterm, status: i32) {
 fn move_takes_all(lab: &Lab) {
     let tree = Tree::submit(lab, "move", "", "exec idle leader", Sigterm::Obeyed);
     let count = tree.pids.len() + 1;
-    until(lab, "all processes in the job's row", || job(lab, &tree.job)["processes"] == count);
-    // A worker that is at the target already must be held there like the others.
+    until(lab, "the job to list all its processes", || job(lab, &tree.job)["processes"] == count);
+    // A worker that is already at the target must be pinned there like the others.
     tree.shell.migrate(tree.pids[0], "n2");
     tree.shell.run(&format!("homing unpin {}", tree.pids[0]));
     tree.shell.run(&format!("homing move -j {} n2", tree.job));
     assert!(tree.pids.iter().all(|&pid| tree.shell.why(pid)["pinned"] == true), "{}", report(lab));
     assert_eq!(lab.node(2).bodies().unwrap().len(), count, "{}", report(lab));
-    until(lab, "n2 as the job's only node", || job(lab, &tree.job)["nodes"] == serde_json::json!(["n2"]));
+    until(lab, "the job to list n2 as its only node", || job(lab, &tree.job)["nodes"] == serde_json::json!(["n2"]));
     tree.shell.run(&format!("homing move -j {} home", tree.job));
-    until(lab, "all workers at home", || tree.pids.iter().all(|&pid| guest_of(lab, pid).is_none()));
+    until(lab, "all workers to come home", || tree.pids.iter().all(|&pid| guest_of(lab, pid).is_none()));
     assert_eq!(tree.alive(), tree.pids);
     tree.shell.stop();
     assert_eq!(tree.shell.wait(&tree.job), 0);
@@ -92,7 +93,7 @@ fn leftovers_run_on_until_cancelled(lab: &Lab) {
     assert_eq!(tree.alive(), tree.pids);
     tree.shell.run(&format!("homing cancel {}", tree.job));
     tree.wait_for_end();
-    until(lab, "the job's removal from the list", || !is_listed(lab, &tree.job));
+    until(lab, "the job to be removed from the list", || !is_listed(lab, &tree.job));
 }
 
 /// Whether a tree also has processes that ignore SIGTERM.
@@ -111,7 +112,7 @@ struct Tree<'a> {
 }
 
 impl<'a> Tree<'a> {
-    /// The job's shell runs `last` after it has started the descendants.
+    /// Submits a job whose shell starts the descendants and then runs `last`.
     fn submit(lab: &'a Lab, name: &str, flags: &str, last: &str, sigterm: Sigterm) -> Tree<'a> {
         Tree::start(Shell::new(lab, name), &format!("{flags} -- sh -c '. ./tree; {last}'"), sigterm)
     }
@@ -140,17 +141,17 @@ impl<'a> Tree<'a> {
     #[track_caller]
     fn wait_for_sigterm(&self) {
         let pid = self.shell.pid("session");
-        until(self.shell.lab, "SIGTERM in another session", || !is_alive(self.shell.lab, pid));
+        until(self.shell.lab, "SIGTERM to reach the process in another session", || !is_alive(self.shell.lab, pid));
     }
 
     #[track_caller]
     fn wait_for_end(&self) {
-        until(self.shell.lab, "the end of all descendants", || self.alive().is_empty());
+        until(self.shell.lab, "all descendants to exit", || self.alive().is_empty());
         self.shell.wait_for_empty_guests();
     }
 }
 
-/// timeout(1) makes a process group of its own.
+/// A script that starts the descendants. timeout(1) creates its own process group.
 const TREE: &str = "
 setsid idle session &
 timeout 1000 idle timed &

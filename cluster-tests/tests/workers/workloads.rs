@@ -1,4 +1,4 @@
-//! Ordinary ways to start workers. Except for the builds, the workers compute until the file `stop` exists.
+//! Common ways to start worker processes. Except in the builds, the workers compute until the file `stop` exists.
 
 /// A program with workers, whose output is the same in every run.
 #[derive(Clone, Copy)]
@@ -9,7 +9,7 @@ pub(crate) struct Workload {
     /// Names and contents of the files in its directory.
     pub(crate) files: &'static [(&'static str, &'static str)],
     pub(crate) command: &'static str,
-    /// Lines of output, so that two runs that do nothing do not compare equal.
+    /// Expected number of output lines, so that two runs that do nothing do not pass as equal.
     pub(crate) lines: usize,
 }
 
@@ -29,7 +29,7 @@ pub(crate) const XARGS: Workload = Workload {
     lines: 12,
 };
 
-/// Those that need packages of the full test run.
+/// Workloads that need packages which only the full test run installs.
 pub(crate) const HEAVY: [Workload; 5] = [
     Workload {
         name: "parallel",
@@ -124,7 +124,7 @@ std::size_t unit(const std::vector<int> &values, const std::string &text) {
 }
 ";
 
-/// The report of pytest contains times, so the results are taken from files.
+/// The pytest report contains timings, so the results are read from files instead.
 const PYTEST_SCRIPT: &str = "\
 rm -f result.*
 pytest-3 -q -n 8 test_rounds.py >&2 && cat result.*
@@ -155,7 +155,7 @@ work <- function(seed) {
 writeLines(unlist(parallel::mclapply(1:8, work, mc.cores = 8)))
 ";
 
-/// Both Open MPI and PMIx use shared memory unless they are told not to, and that keeps the ranks at home.
+/// Open MPI and PMIx use shared memory by default, which would keep the ranks at home, so it is disabled.
 const MPI_SCRIPT: &str = "\
 mpicc -O2 -o rounds rounds.c || exit
 PMIX_MCA_gds=hash mpirun --oversubscribe --bind-to none \

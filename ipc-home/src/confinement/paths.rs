@@ -1,4 +1,4 @@
-//! Where the paths of another process lead.
+//! Resolves paths as another process would see them.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -9,7 +9,7 @@ use std::path::{Component, Path, PathBuf};
 
 use machine::user_files::{Credentials, Handle};
 
-/// What a process names by a path, from one of its descriptors or from its working directory on.
+/// Returns the absolute form of a path that a process gives relative to descriptor `from` or its working directory.
 pub(super) fn named(pid: u32, from: i32, path: &[u8]) -> Result<PathBuf, i32> {
     let path = Path::new(OsStr::from_bytes(path));
     if path.is_absolute() {
@@ -20,11 +20,11 @@ pub(super) fn named(pid: u32, from: i32, path: &[u8]) -> Result<PathBuf, i32> {
         fd => fs::read_link(format!("/proc/{pid}/fd/{fd}")),
     };
     let from = from.map_err(|_| libc::EBADF)?;
-    // A pipe has a name, too.
+    // The link of a pipe or socket is not an absolute path.
     if from.is_absolute() { Ok(from.join(path)) } else { Err(libc::ENOTDIR) }
 }
 
-/// What a process means by a path that leads to itself, for whoever else follows it.
+/// Rewrites self-referential paths such as `/proc/self` and `/dev/fd` so that they refer to process `pid`.
 fn seen_by(pid: u32, path: &Path) -> PathBuf {
     let own = PathBuf::from(format!("/proc/{pid}"));
     let places = [
@@ -74,7 +74,7 @@ fn resolve(user: &Credentials, named: &Path, follows: bool) -> io::Result<Place>
     };
     let directory = root.resolve_as(user, parent)?;
     let can_be_renamed = match user.apply(|| directory.beneath(name)) {
-        // A link that leads nowhere leads to nothing that could be made there.
+        // A dangling link fails here, so no file can be created through it.
         Ok(entry) if follows && entry.metadata().is_symlink() => return of(directory.resolve_as(user, name)?),
         Ok(entry) => entry.metadata().is_file(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => true,
@@ -103,22 +103,23 @@ fn expand_own_link(pid: u32, named: &Path, follows: bool) -> io::Result<PathBuf>
     Ok(target)
 }
 
-/// Whether a path says without a look at the disk where it leads, but for links.
+/// Returns whether the path has no `..` components, so that only symbolic links can change where it leads.
 pub(super) fn is_plain(path: &Path) -> bool {
     path.components().all(|part| part != Component::ParentDir)
 }
 
-/// Whether a process sees the files that this one sees.
+/// Returns whether a process has the same mount namespace and root directory as this one.
 pub(super) fn are_shared_with(pid: u32) -> io::Result<bool> {
     let of = |pid: &str| io::Result::Ok(fs::metadata(format!("/proc/{pid}/ns/mnt"))?.ino());
     Ok(of(&pid.to_string())? == of("self")? && fs::read_link(format!("/proc/{pid}/root"))? == Path::new("/"))
 }
 
-/// Reasons against a process that has some memory open as a file: it could change homing's own part of it.
+/// Returns a migration blocker for each `/proc/PID/mem` that the process has open. Through it, the process could modify
+/// homing's memory in the deputy.
 pub(super) fn memory_files(pid: u32) -> io::Result<Vec<String>> {
     let mut reasons = Vec::new();
     for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
-        // One that was closed meanwhile.
+        // The descriptor was closed in the meantime.
         let Ok(link) = fs::read_link(entry?.path()) else { continue };
         if link.starts_with("/proc") && link.ends_with("mem") {
             reasons.push(format!("it is confined, and has {} open; close it", link.display()));

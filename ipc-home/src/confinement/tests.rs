@@ -11,7 +11,7 @@ fn bounds(profile: Profile, directory: &Path) -> Bounds {
     Bounds { profile, directory: directory.to_owned() }
 }
 
-/// Makes a call with this path wherever it takes one; what home executes of it.
+/// Checks a call with `path` in each of its path arguments, and returns the call as home would execute it.
 fn made(bounds: &Bounds, nr: u32, mut args: [u64; 6], path: &Path) -> Result<Placed, i32> {
     let text = [path.as_os_str().as_encoded_bytes(), b"\0"].concat();
     let mut fixups = Vec::new();
@@ -29,14 +29,14 @@ fn made(bounds: &Bounds, nr: u32, mut args: [u64; 6], path: &Path) -> Result<Pla
 
 const FAMILY: u32 = 4242;
 
-/// Numbers that can be executed with all arguments zero, but for paths, and what becomes of them.
+/// Checks every call that can be forwarded, with all arguments zero except paths, and returns the results by name.
 fn all(profile: Profile, directory: &Path, path: &Path) -> Vec<(&'static str, Result<Placed, i32>)> {
     let bounds = bounds(profile, directory);
     let made = (0..NR_END).map(|nr| (crate::syscall::name(nr), made(&bounds, nr, [0; 6], path)));
     made.filter(|(_, made)| *made != Err(libc::ENOSYS)).collect()
 }
 
-/// Names of calls that reach others, whatever they are called with.
+/// Name fragments of the calls that affect other processes or files regardless of their arguments.
 const OTHERS: [&str; 22] = [
     "socket",
     "connect",

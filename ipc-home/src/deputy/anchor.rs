@@ -1,8 +1,8 @@
-//! Buffers that lie at the program's own addresses while a call runs.
+//! Anchors: call buffers that the deputy places at the program's own addresses while the call runs.
 //!
-//! An interrupted `poll` or sleep goes on with its restart block, which the kernel keeps in the thread with the
-//! pointers that the call was given. At the family's return the deputy's thread becomes the program's again, and with
-//! it the block: its pointers must then be the program's.
+//! An interrupted `poll` or sleep resumes from its restart block, in which the kernel keeps the call's pointers. When
+//! the family comes home, the shadow thread becomes the program's thread again and keeps that block, so its pointers
+//! must be valid in the program.
 
 use migration::process::foothold::Foothold;
 use migration::process::remote::Remote;
@@ -15,8 +15,8 @@ use super::state::Thread;
 use crate::syscall::marshal::{Anchor, Placed};
 
 impl Deputy {
-    /// Puts the part in question at the program's address. If that cannot be, the slot's address stays good enough: the
-    /// call then starts its timeout again when it is interrupted.
+    /// Copies the call's anchored buffer to the program's address. If that is impossible, the buffer stays in the slot,
+    /// and an interrupted call then restarts with its full timeout.
     pub(super) fn anchor(
         &mut self,
         thread: &Thread,
@@ -38,7 +38,7 @@ impl Deputy {
             home.anchored.extend(new);
         }
         let (start, end) = (anchor.offset as usize, (anchor.offset + anchor.len) as usize);
-        // An output lies behind the image: there is nothing to put there.
+        // An output buffer lies past the end of the input bytes, so it has no initial content.
         let content = placed.bytes.get(start..end).map_or_else(|| vec![0; end - start], <[u8]>::to_vec);
         if procvm::write(task.tid(), anchor.addr, &content).is_err() {
             return Ok((task, None));
@@ -47,7 +47,7 @@ impl Deputy {
         Ok((task, Some(anchor)))
     }
 
-    /// Maps memory where the deputy has none; what it has there is as good.
+    /// Maps the given pages in the deputy. Pages that are already mapped are used as they are.
     fn map_pages(&self, task: Stopped, pages: &[u64]) -> Result<Stopped, TraceError> {
         let mask = task.mask()?;
         let mut remote = Remote::trapping(&self.waiter, task, self.foothold.code())?;
@@ -56,8 +56,8 @@ impl Deputy {
         for page in pages {
             match remote.call(libc::SYS_mmap, [*page, PAGE, protection, flags, u64::MAX, 0])? {
                 Ok(_) | Err(Errno(libc::EEXIST)) => {}
-                // Writing there will fail, too.
-                Err(errno) => tracing::debug!(page, %errno, "no memory at the program's address"),
+                // The caller's write to the page will fail too, which it handles.
+                Err(errno) => tracing::debug!(page, %errno, "cannot map an anchor page at the program's address"),
             }
         }
         let task = remote.release()?;
@@ -66,7 +66,7 @@ impl Deputy {
     }
 }
 
-/// The pages that hold the part, if they may be touched at all.
+/// Returns the pages that hold the anchored buffer, or `None` if they are outside user space or in the reserved region.
 fn pages_of(anchor: Anchor, foothold: Foothold) -> Option<impl Iterator<Item = u64>> {
     let own = foothold.range();
     let end = anchor.addr.checked_add(u64::from(anchor.len))?;
@@ -76,8 +76,8 @@ fn pages_of(anchor: Anchor, foothold: Foothold) -> Option<impl Iterator<Item = u
     is_free.then(|| pages.step_by(PAGE_STEP))
 }
 
-/// Of one process: its deputy stays small.
+/// Maximum number of anchor pages per process, which keeps the deputy small.
 const PAGES_MAX: usize = 64;
 const PAGE_STEP: usize = 4096;
-/// The end of what a program can map.
+/// End of the address space that a program can map.
 const USER_END: u64 = 0x7fff_ffff_f000;

@@ -1,4 +1,4 @@
-//! New shadow threads and deputies, which home makes before the guest makes their bodies.
+//! Creates shadow threads and deputies for a `clone`. Home does this before the guest creates the matching body tasks.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use super::state::{Home, Shadow, Thread};
 use super::{Deputy, low_half};
 
 impl Deputy {
-    /// The event of a clone in progress: takes in the new task.
+    /// Handles the ptrace event of a clone in progress by registering the new task.
     pub(super) fn born(&mut self, parent: &Thread, task: &Stopped, flags: u64) {
         let Ok(tid) = task.event_message().map(low_half) else { return };
         let is_process = fs::metadata(format!("/proc/{}/task/{tid}", parent.pid)).is_err();
@@ -24,14 +24,14 @@ impl Deputy {
                 actions: home.actions.clone(),
                 slots: home.slots.after_fork(parent.slot),
                 anchored: home.anchored.clone(),
-                // Nothing of what its parent is to give back was inherited.
+                // The child did not inherit any of the memory that its parent has yet to free.
                 freeing: Freeing::of(UnusedMemory::default()),
                 borrows_memory: flags & CLONE_VFORK != 0,
             };
             self.processes.insert(tid, copy);
         } else if let Some(home) = self.processes.get_mut(&pid) {
-            // None is left if several threads were being made when the last one was given out: the child's first call
-            // then finds no room for its buffer, and the family ends rather than go on wrongly.
+            // The slots can run out if several threads were being created when the last one was taken. The child's
+            // first call then has no buffer, and the family is terminated instead of continuing incorrectly.
             child.slot = home.slots.take().unwrap_or(u32::MAX);
             child.slot_mapped = false;
         }
@@ -47,14 +47,14 @@ impl Deputy {
             && self.processes.get(&pid).is_some_and(|home| !home.borrows_memory)
     }
 
-    /// Whether one more thread of this process would have no call buffer.
+    /// Returns whether this clone would create a thread for which no call buffer (slot) is left.
     pub(super) fn is_out_of_slots(&self, pid: u32, flags: u64) -> bool {
         flags & CLONE_THREAD != 0 && self.processes.get(&pid).is_some_and(|home| home.slots.are_all_in_use())
     }
 }
 
-/// Flags that mean something to a deputy: the memory is copied, since a deputy's memory is small, and nothing is
-/// written to the program's own addresses.
+/// Returns the clone flags to use in the deputy. A child process always gets a copy of the deputy's small memory, and
+/// flags that write to the program's addresses are dropped.
 pub(super) fn birth_flags(flags: u64) -> u64 {
     let flag = |bit: i32| u64::from(bit.unsigned_abs());
     if flags & CLONE_THREAD != 0 {

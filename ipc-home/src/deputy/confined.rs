@@ -1,4 +1,4 @@
-//! Families whose calls are looked at before they are executed.
+//! Applies confinement to the calls of a family before the deputy executes them.
 
 use migration::process::foothold::SLOT_BYTES;
 
@@ -13,18 +13,18 @@ impl Deputy {
         self.confinement = Some(Confinement::new(bounds));
     }
 
-    /// Whether the family may do less than its user.
+    /// Returns whether the family is confined.
     #[must_use]
     pub fn is_confined(&self) -> bool {
         self.confinement.is_some()
     }
 
-    /// Calls that were refused because of that, by name.
+    /// Returns the number of calls that confinement has denied, for each system call name.
     pub fn refused(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.confinement.iter().flat_map(Confinement::refused)
     }
 
-    /// Looks at a call that is about to be made.
+    /// Checks a call against the confinement policy before it is executed.
     pub(super) fn admit(
         &mut self,
         thread: &Thread,
@@ -33,20 +33,22 @@ impl Deputy {
         placed: &mut Placed,
     ) -> Result<(), i32> {
         let Some(confinement) = &mut self.confinement else { return Ok(()) };
-        // It would put memory of the guest's choice where the deputy's may be, for a return that will not be.
+        // An anchor would let the guest overwrite the deputy's memory. It is also useless, because a confined family
+        // never comes home.
         placed.anchor = None;
         let start = self.foothold.slot(thread.slot);
         let is_family = |id| id == tid || self.processes.contains_key(&id) || self.threads.contains_key(&id);
         confinement.admit((thread.pid, start..start + SLOT_BYTES), nr, placed, is_family)
     }
 
-    /// Whether a file may be mapped there: a confined family's must not come where homing has its code and its buffers.
+    /// Returns whether this `mmap` is allowed. A confined family must not map over the reserved region with homing's
+    /// code and buffers.
     pub(super) fn may_map(&mut self, [addr, length, _, flags, ..]: &[u64; 6]) -> bool {
         let Some(confinement) = &mut self.confinement else { return true };
         let own = self.foothold.range();
         let end = addr.checked_add(*length).and_then(|end| end.checked_next_multiple_of(PAGE));
         let is_beside = end.is_some_and(|end| end <= own.start || own.end <= *addr);
-        // Memory of its own a deputy has only to mirror what the family shares.
+        // The only anonymous memory that a deputy maps is the counterpart of the family's shared memory.
         let is_mirror = flags & (ANONYMOUS | SHARED) != ANONYMOUS;
         let is_allowed = is_beside && is_mirror && flags & (FIXED | GROWS_DOWN) == FIXED;
         if !is_allowed {

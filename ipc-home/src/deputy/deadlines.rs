@@ -1,5 +1,5 @@
-//! Calls of shadow threads whose timeout the kernel has started again: they are ended at their original
-//! [deadline](migration::process::deadline).
+//! Enforces the original [deadline](migration::process::deadline) of shadow thread calls whose timeout the kernel has
+//! restarted.
 
 use std::time::{Duration, Instant};
 
@@ -12,14 +12,14 @@ use super::state::Shadow;
 use super::work::Call;
 
 impl Call {
-    /// Records the deadline of a call of this process that is interrupted and will be made again.
+    /// Records the deadline of an interrupted call that will be restarted.
     pub(super) fn keep_deadline(&mut self, pid: u32) {
         if let (None, Some(placed)) = (self.deadline, &self.placed) {
             self.deadline = Deadline::of(pid, (self.nr.into(), &placed.args), || Some(self.began.elapsed()));
         }
     }
 
-    /// The result for the program, given the kernel's.
+    /// Returns the call's timeout result if it was interrupted because its deadline passed, and otherwise `result`.
     pub(super) fn or_timeout(&self, result: i64) -> i64 {
         self.deadline
             .filter(|_| self.has_expired && is_interruption(result))
@@ -33,7 +33,7 @@ impl Deputy {
         let due = self.threads.values_mut().filter_map(|thread| {
             let Shadow::Calling(task, call) = &mut thread.state else { return None };
             let left = call.deadline.filter(|_| !thread.settling && !thread.job_stopped)?.left();
-            // What it waits for may be there by now, so it has to be asleep in the call.
+            // The awaited event may have occurred by now, so only interrupt a thread that is asleep in the call.
             if !left.is_zero() || procfs::is_runnable(task.tid()) {
                 return Some(now + left.max(RECHECK));
             }
@@ -44,7 +44,7 @@ impl Deputy {
         due.min()
     }
 
-    /// Gives the threads of a process that comes home the deadlines of their interrupted calls.
+    /// Stores the deadlines of interrupted calls in the image of a process that is coming home.
     pub fn hand_over_deadlines(&self, image: &mut ProcessImage) {
         for seen in &mut image.threads {
             seen.deadline = self.threads.get(&seen.tid).and_then(|thread| thread.deadline);

@@ -1,4 +1,4 @@
-//! What the descriptors of a deputy are, as far as it matters to large calls, mappings and direct ways.
+//! Inspects a deputy's descriptors, for splitting large calls, for mappings and for direct channels.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -14,7 +14,7 @@ use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
 use crate::ways::protocol::Descriptor;
 
-/// What a descriptor of the deputy is.
+/// Classifies a descriptor of the deputy.
 pub(super) fn file_class(pid: u32, fd: u64) -> FileClass {
     let Ok(seen) = fs::metadata(format!("/proc/{pid}/fd/{fd}")) else { return FileClass::Other };
     let kind = seen.file_type();
@@ -28,15 +28,15 @@ pub(super) fn file_class(pid: u32, fd: u64) -> FileClass {
     }
 }
 
-/// Whether a call fills its slot, and so may be a piece of one that the kernel keeps whole: an append, whoever else writes
-/// there, or a message of a Unix socket; those of other sockets are shorter.
+/// Returns whether a call fills its slot and so may be one piece of an operation that must be atomic: an `O_APPEND`
+/// write, or a message on a Unix socket. Messages on other sockets are smaller than a slot.
 pub(super) fn may_cut_a_record(pid: u32, request: &Request) -> bool {
     let is_on_descriptor = || row(request.nr).is_some_and(|row| row.args.first() == Some(&Arg::Fd));
     let has_messages = || {
         let mut protocol = [0; 16];
         let length =
             getxattr(format!("/proc/{pid}/fd/{}", request.args[0]), "system.sockprotoname", &mut protocol);
-        // That of streams is called UNIX-STREAM.
+        // Stream sockets have the protocol name UNIX-STREAM.
         length.is_ok_and(|length| protocol[..length] == *b"UNIX\0")
     };
     let writes = || {
@@ -46,7 +46,7 @@ pub(super) fn may_cut_a_record(pid: u32, request: &Request) -> bool {
     request.slot_bytes >= PAYLOAD_BYTES && is_on_descriptor() && (appends() || has_messages())
 }
 
-/// The descriptor that a call has made for a file that was there before, such as a pipe by the name `/dev/stdout`.
+/// Returns the new descriptor if the call opened a possibly existing file, such as a pipe via `/dev/stdout`.
 pub(super) fn opened(pid: u32, nr: u32, result: i64) -> Option<Descriptor> {
     i32::try_from(result).ok().filter(|fd| opens(nr) && *fd >= 0).map(|fd| Descriptor { pid, fd })
 }
@@ -58,7 +58,8 @@ pub(super) fn opens(nr: u32) -> bool {
     )
 }
 
-/// The descriptors whose file content a call can read, change or hand to another process. Its image is at `slot`.
+/// Returns the descriptors whose file content a call can read, change or pass to another process. The call's buffers
+/// are at address `slot`.
 pub(super) fn used_for_content(nr: u32, placed: &Placed, slot: u64) -> Vec<u64> {
     if leaves_content_alone(nr, &placed.args) {
         return Vec::new();
@@ -68,7 +69,7 @@ pub(super) fn used_for_content(nr: u32, placed: &Placed, slot: u64) -> Vec<u64> 
     rights::sent(nr, placed, slot).into_iter().map(u64::from).chain(named).collect()
 }
 
-/// Calls on a descriptor that neither show nor change what is in the file.
+/// Returns whether a call on a descriptor neither reads nor changes the file's content.
 fn leaves_content_alone(nr: u32, args: &[u64; 6]) -> bool {
     match i64::from(nr) {
         libc::SYS_fcntl => args[1] != u64::from(libc::F_ADD_SEALS.unsigned_abs()),
@@ -95,7 +96,7 @@ pub(super) fn is_open_for_writing(pid: u32, fd: u64) -> bool {
     flags(pid, fd).is_some_and(|flags| flags & libc::O_ACCMODE != libc::O_RDONLY)
 }
 
-/// How a descriptor was opened.
+/// Returns the `O_*` flags of a descriptor.
 fn flags(pid: u32, fd: u64) -> Option<i32> {
     let text = procfs::text(format!("/proc/{pid}/fdinfo/{fd}")).ok()?;
     i32::from_str_radix(procfs::parse_status(&text, "flags")?, 8).ok()

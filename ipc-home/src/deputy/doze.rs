@@ -1,4 +1,5 @@
-//! Threads without work: parked for a while, since the next call may come at once, then dozing, since it may not.
+//! Shadow threads without work. They stay parked in a ptrace stop briefly, in case another call follows, and then idle
+//! in pause(2).
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,8 @@ use super::Deputy;
 use super::state::{Shadow, Thread};
 
 impl Deputy {
-    /// Puts every thread that has been parked for a while to doze, and gives memory back. Returns when to ask again.
+    /// Does periodic work: makes long-parked threads idle, expires calls and frees memory. Returns when to call it
+    /// again.
     pub fn idle(&mut self, now: Instant) -> Option<Instant> {
         if self.recalled {
             return None;
@@ -48,7 +50,7 @@ impl Deputy {
     }
 }
 
-/// Lets a dozing thread take a signal, and interrupts it again if it has work to do.
+/// Resumes an idle thread, delivering `signal`, and interrupts it again if it has work queued.
 pub(super) fn dozing_on(thread: &mut Thread, task: Stopped, signal: i32) -> Shadow {
     match task.resume(Resume::Cont, signal) {
         Ok(task) => {
@@ -59,5 +61,6 @@ pub(super) fn dozing_on(thread: &mut Thread, task: Stopped, signal: i32) -> Shad
     }
 }
 
-/// A parked thread costs 11 us less for its next call than a dozing one, but hears no signals.
+/// Time after which a parked thread becomes idle. A parked thread starts its next call about 11 µs faster, but receives
+/// no signals.
 pub const DOZE_AFTER: Duration = Duration::from_millis(2);

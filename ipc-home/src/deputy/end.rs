@@ -1,4 +1,4 @@
-//! How deputies end: as their bodies did, and as seen by whoever waits for them.
+//! Terminates deputies with the same status as their bodies, so that their parents see the right wait status.
 
 use migration::arrive::work::Work as Hands;
 use migration::process::remote::Remote;
@@ -12,11 +12,11 @@ use super::Deputy;
 use super::state::{Effect, Shadow, Thread};
 
 impl Deputy {
-    /// A task of the family is no more.
+    /// Handles the exit of a shadow thread.
     pub(super) fn ended(&mut self, tid: u32, event: Event) {
-        tracing::debug!(tid, ?event, "a shadow thread has ended");
+        tracing::debug!(tid, ?event, "a shadow thread exited");
         self.early.remove(&tid);
-        // A process ends with its leader's report, which the kernel gives last.
+        // The kernel reports the leader's exit last, so that event marks the exit of the process.
         let is_process = self.processes.remove(&tid).is_some();
         let is_gone = |(number, thread): (&u32, &Thread)| *number == tid || is_process && thread.pid == tid;
         let gone: Vec<u32> =
@@ -34,15 +34,15 @@ impl Deputy {
         }
     }
 
-    /// The body thread or process has ended by itself: so does this one, with the same status.
+    /// Makes the shadow thread exit with the same call and status as the body's thread or process.
     pub(super) fn exit(&mut self, task: Stopped, nr: i64, status: i32) -> Result<Shadow, TraceError> {
         self.launch(&task, nr, [i64::from(status).cast_unsigned(), 0, 0, 0, 0, 0])?;
         Ok(Shadow::Ending(task.resume(Resume::Cont, 0)?))
     }
 
-    /// The bodies are gone without a word: every process of the family ends with this status.
+    /// Makes every process of the family exit with `status`. Used when the bodies are lost without reporting an exit.
     pub fn end_all(&mut self, status: i32) {
-        // A thread that does not stop is killed with its warden.
+        // A thread that fails to stop is killed when the warden exits.
         let _ = self.recall();
         let leaders: Vec<u32> = self.processes.keys().copied().collect();
         for tid in leaders {
@@ -54,7 +54,7 @@ impl Deputy {
         }
     }
 
-    /// The body was killed by a fault: the deputy dies by the same signal, without a core of its own.
+    /// Kills the deputy with the signal that killed the body, without a core dump of the deputy.
     pub(super) fn die_by(
         &mut self,
         tid: u32,
@@ -74,7 +74,8 @@ impl Deputy {
         task.set_mask(0)?;
         self.launch(&task, libc::SYS_pause, [0; 6])?;
         let running = task.resume(Resume::Cont, 0)?;
-        // The stop before delivery is answered like every default action: home's kernel kills.
+        // Forget the handler, so that the signal-delivery-stop is treated as a default action and home's kernel kills
+        // the process.
         if let Some(home) = self.processes.get_mut(&thread.pid) {
             home.actions.remove(&number);
         }

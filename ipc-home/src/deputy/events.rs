@@ -1,4 +1,4 @@
-//! What happens to shadow threads: each does what its [`turn`](super::turn) says.
+//! Handles the ptrace events of shadow threads, following the state machine in [`turn`](super::turn).
 
 use migration::process::landing::TRAP_BYTES;
 use migration::process::tracee::{Running, Stopped};
@@ -13,7 +13,7 @@ use super::turn::{Next, Place, Seen, next};
 use super::work::Call;
 
 impl Deputy {
-    /// Something happened to a task that the warden traces.
+    /// Handles a wait event of a task that the warden traces.
     pub fn event(&mut self, tid: u32, event: Event) {
         if event.is_end() {
             self.ended(tid, event);
@@ -40,8 +40,9 @@ impl Deputy {
             Shadow::Lost => match next(Place::Lost, Seen::of(event)) {
                 Next::Renew => self.renewed(&thread, tid),
                 _ => {
-                    // Some step with it took too long. What it was doing then was not begun, and is asked for again.
-                    tracing::warn!(tid, ?event, "a shadow thread is back");
+                    // An earlier operation on this thread timed out. That work was never started and will be requested
+                    // again.
+                    tracing::warn!(tid, ?event, "an unresponsive shadow thread reported an event again");
                     thread.park(Running::attached(tid).stopped())
                 }
             },
@@ -56,7 +57,7 @@ impl Deputy {
         self.proceed(tid);
     }
 
-    /// Wakes a thread that has work.
+    /// Wakes a thread that has work queued.
     pub(super) fn rouse(&mut self, tid: u32) {
         let Some(thread) = self.threads.get_mut(&tid) else { return };
         if let Shadow::Dozing(task) = &thread.state {
@@ -68,7 +69,7 @@ impl Deputy {
         }
     }
 
-    /// Starts the next piece of work of a parked thread.
+    /// Starts the next queued work item of a parked thread.
     pub(super) fn proceed(&mut self, tid: u32) {
         loop {
             let Some(thread) = self.threads.get_mut(&tid) else { return };
@@ -86,7 +87,7 @@ impl Deputy {
         }
     }
 
-    /// A thread has stopped that was dozing, or in this call.
+    /// Handles a stop of a thread that was idle or, if `call` is given, executing that call.
     pub(super) fn stopped(
         &mut self,
         thread: &mut Thread,
@@ -94,13 +95,13 @@ impl Deputy {
         call: Option<Call>,
         event: Event,
     ) -> Shadow {
-        // A call that has just ended needs no other end, and its trap would hit the next one.
+        // Do not interrupt a call that has just completed: its pending trap would hit the next call.
         thread.settling = thread.settling && !self.has_trap_pending(&task, event);
         let place = match &call {
             None => Place::Dozing { has_work: !thread.queue.is_empty() },
             Some(_) => Place::Calling { is_settling: thread.settling },
         };
-        // Read once: the registers of a call that has ended tell its result.
+        // Read the registers only once. If the call has completed, they contain its result.
         let end = match event {
             Event::Signal(libc::SIGTRAP) if call.is_some() => {
                 task.registers().ok().filter(|registers| self.is_behind(registers))
@@ -127,7 +128,8 @@ impl Deputy {
                 None => self.interrupted(thread, task, call),
             },
             (_, Some(call)) => self.call_goes_on(thread, task, call, (event, signal)),
-            // Any stop takes a pending interrupt with it: whoever goes on with work to do is interrupted anew.
+            // Any stop consumes a pending PTRACE_INTERRUPT, so a thread that resumes with work queued is interrupted
+            // again.
             (Next::GoOn, None) => dozing_on(thread, task, signal),
             (Next::Doze, None) => {
                 thread.roused = false;
@@ -151,15 +153,15 @@ impl Deputy {
             _ => {}
         }
         match task.resume(Resume::Cont, signal) {
-            // The stop has taken the interrupt with it.
+            // The stop consumed the pending interrupt, so issue it again.
             Ok(task) if thread.settling && task.interrupt().is_err() => Shadow::Lost,
             Ok(task) => Shadow::Calling(task, call),
             Err(_) => Shadow::Lost,
         }
     }
 
-    /// The process has a new program. Whichever thread has started it, the one that is left has the leader's id, and
-    /// whatever the leader was doing is over.
+    /// Handles an exec. Whichever thread called it, the surviving thread has the leader's ID, and the leader's work is
+    /// abandoned.
     pub(super) fn renewed(&mut self, thread: &Thread, tid: u32) -> Shadow {
         let task = Running::attached(tid).stopped();
         self.effects.push_back(Effect::Exec { pid: thread.pid, task });

@@ -1,4 +1,4 @@
-//! Doing one piece of work in a shadow thread, and telling how it ended.
+//! Executes work items in shadow threads and sends their results.
 
 use std::io;
 
@@ -25,7 +25,7 @@ use crate::syscall::commands::ioctl_name;
 use crate::syscall::marshal::{Request, place};
 
 impl Deputy {
-    /// Starts a piece of work; the thread is lost when it dies meanwhile.
+    /// Starts a work item. An error means that the thread has died or stopped responding.
     pub(super) fn start(
         &mut self,
         thread: &mut Thread,
@@ -36,10 +36,10 @@ impl Deputy {
         if let Some((seq, nr, first, issue)) = work.call()
             && !thread.unheard.is_empty()
         {
-            // The body made the call before it heard of a signal that is on its way to it: the handler comes first.
+            // The body made this call before it received a signal that is in flight to it. The handler must run first.
             let result = interrupted_before(nr, issue, || file_class(thread.pid, first));
             thread.deadline = None;
-            tracing::debug!(tid, seq, nr, "a call has crossed a signal");
+            tracing::debug!(tid, seq, nr, "a call raced with a signal in flight and is treated as interrupted");
             self.answer(thread, tid, seq, result, FileClass::Other, Bytes::new());
             return Ok(thread.park(task));
         }
@@ -73,7 +73,7 @@ impl Deputy {
             Work::MapFile { seq, args } => self.map_file(thread, task, seq, args),
             Work::Unmap { seq, range } => self.unmap(thread, task, seq, range),
             Work::Birth { seq, flags, .. } if self.is_out_of_slots(thread.pid, flags) => {
-                tracing::warn!(pid = thread.pid, "a thread was refused: too many are in the process");
+                tracing::warn!(pid = thread.pid, "clone refused: the process has too many threads");
                 self.answer(thread, tid, seq, -i64::from(libc::EAGAIN), FileClass::Other, Bytes::new());
                 Ok(thread.park(task))
             }
@@ -134,7 +134,7 @@ impl Deputy {
         let mut placed = match place(request, image, base, u32::try_from(SLOT_BYTES).unwrap_or(u32::MAX)) {
             Ok(placed) => placed,
             Err(refusal) => {
-                tracing::warn!(tid = task.tid(), %refusal, "a call was refused");
+                tracing::warn!(tid = task.tid(), %refusal, "rejected a malformed call from the guest");
                 self.answer(thread, task.tid(), seq, -i64::from(libc::EIO), FileClass::Other, Bytes::new());
                 return Ok(thread.park(task));
             }
@@ -177,12 +177,12 @@ impl Deputy {
         Ok(Shadow::Calling(task.resume(Resume::Cont, 0)?, call))
     }
 
-    /// Sets the registers so that the thread executes a call when it goes on.
+    /// Sets the registers so that the thread executes system call `nr` when it is resumed.
     pub(super) fn launch(&self, task: &Stopped, nr: i64, args: [u64; 6]) -> Result<(), TraceError> {
         self.launch_from(&task.registers()?, task, nr, args)
     }
 
-    /// The same, where the other registers are known.
+    /// Like `prepare_syscall`, but takes the other registers from `base` instead of reading them.
     fn launch_from(
         &self,
         base: &Registers,
@@ -196,7 +196,7 @@ impl Deputy {
         task.set_registers(&Registers { rax, rdi, rsi, rdx, r10, r8, r9, rip, orig_rax: NO_CALL, ..*base })
     }
 
-    /// Sends the result and what the kernel wrote.
+    /// Sends the result and the output buffers of a completed call to the guest.
     pub(super) fn finish(&mut self, thread: &mut Thread, tid: u32, call: Call, result: i64) {
         if call.unshares_file {
             self.release_unmapped_files();
@@ -233,12 +233,13 @@ impl Deputy {
                 };
                 self.answer(thread, tid, call.seq, result, file, outputs.into());
             }
-            // The process died; its end will be reported.
-            Err(_) => tracing::debug!(tid, nr = call.nr, "the outputs of a call are gone with the process"),
+            // The process has died. Its exit is reported separately.
+            Err(_) => tracing::debug!(tid, nr = call.nr, "cannot read the outputs of a call: the process has died"),
         }
     }
 
-    /// Only the program itself can make the call: it waits for the family's return.
+    /// Replies that the call must be made by the program itself at home. The thread waits until the family has come
+    /// home.
     pub(super) fn come_home(&mut self, thread: &mut Thread, tid: u32, seq: u64) {
         let message = ToBody::ComeHome { seq };
         thread.replies.answered(seq, (message.clone(), Bytes::new()));
@@ -272,7 +273,8 @@ impl Deputy {
         Ok(task)
     }
 
-    /// Home's kernel must know what is ignored, what is not, and what becomes of children; handlers are the body's.
+    /// Mirrors a signal action to the deputy. Home's kernel must know which signals are ignored or caught and how
+    /// children are reaped. The handlers themselves run in the body.
     fn mirror_action(
         &mut self,
         thread: &Thread,
@@ -291,7 +293,7 @@ impl Deputy {
         let remote = Remote::trapping(&self.waiter, task, self.foothold.code())?;
         let mut hands = Hands { remote, memory, foothold: self.foothold };
         if hands.set_action(signal, mirrored).is_err() {
-            tracing::debug!(signal, "a signal action was not mirrored");
+            tracing::debug!(signal, "cannot mirror a signal action to the deputy");
         }
         let task = hands.remote.release()?;
         task.set_mask(mask)?;
@@ -303,5 +305,5 @@ pub(super) fn number(nr: i64) -> u32 {
     u32::try_from(nr).unwrap_or(u32::MAX)
 }
 
-/// Only a call of this size can be a piece of a larger one.
+/// Minimum size of a call that can be one piece of a larger, split call.
 const LARGE: i64 = 128 * 1024;

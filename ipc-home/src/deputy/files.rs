@@ -1,4 +1,4 @@
-//! The pages of file mappings, as home alone has them.
+//! Reads the pages of file mappings at home, to serve page faults on the guest.
 
 use std::fs::File;
 use std::io;
@@ -15,11 +15,11 @@ use super::name_caches::NameCache;
 
 const ATTEMPTS_MAX: u32 = 100;
 
-/// Reads pages of the files that a deputy has mapped at these addresses. What lies behind the end of a file is zero.
+/// Reads pages of the files that a deputy has mapped at these addresses. Bytes past the end of a file read as zero.
 ///
 /// # Errors
-/// When the deputy has no file there, or the file cannot be read; `PermissionDenied` for a process that is not traced
-/// by this one: a guest must not read what others at home have mapped.
+/// Fails if the deputy has no file mapped there or the file cannot be read. Returns `PermissionDenied` if this process
+/// does not trace `pid`, because a guest must not read the mappings of other processes at home.
 pub fn read(pid: u32, pages: Run, leases: &Leases) -> io::Result<Vec<u8>> {
     let tracer = procfs::status_value(&pid.to_string(), "TracerPid")?;
     if !Path::new("/proc/self/task").join(tracer).exists() {
@@ -46,7 +46,8 @@ fn read_mapped(pid: u32, pages: Run, leases: &Leases) -> io::Result<Vec<u8>> {
             (&mut data[index(from - start)..index(to - start)], map.offset + (from - map.start));
         match leases.file(identity(&seen)).map_or_else(|| inode.open(false).map(Arc::new), Ok) {
             Ok(file) => read_until_end(&file, part, offset)?,
-            // As on NFS with `root_squash`. A page fault reads with the rights of the process that opened the file.
+            // This happens on NFS with `root_squash`. A page fault instead reads with the credentials of the process
+            // that opened the file.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 let in_file = index(seen.len().saturating_sub(offset)).min(part.len());
                 File::open(format!("/proc/{pid}/mem"))?.read_exact_at(&mut part[..in_file], from)?;
@@ -90,7 +91,7 @@ mod tests {
     fn only_a_process_that_is_traced_is_read() {
         let mut child = Command::new("/bin/sleep").arg("60").spawn().unwrap();
         let pid = child.id();
-        // Whoever started it goes on as soon as it has a memory of its own, before its file is there.
+        // `spawn` returns as soon as the child has its own address space, which may be before the executable is mapped.
         let program = loop {
             let maps = procfs::maps(pid).unwrap();
             if let Some(map) = maps.into_iter().find(|map| map.name.ends_with("/sleep")) {
@@ -105,7 +106,7 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(of_a_stranger.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
-        // The kernel lets root alone open what is mapped.
+        // Only root may open /proc/PID/map_files.
         if std::fs::metadata("/proc/self").unwrap().uid() == 0 {
             assert!(of_the_family.unwrap().starts_with(b"\x7fELF"));
         }

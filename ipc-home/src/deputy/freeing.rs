@@ -1,4 +1,4 @@
-//! Giving back the memory that bodies have taken along, in moments in which nobody waits for the deputy.
+//! Frees the deputy's copy of the memory that has migrated, in small steps while no call is waiting for the deputy.
 
 use std::mem;
 use std::ops::Range;
@@ -15,15 +15,15 @@ use super::halt::borrowed;
 use super::state::Shadow;
 use crate::syscall::at_home::{OnStop, on_stop};
 
-/// The memory of one deputy that is to be given back.
+/// Progress of freeing one deputy's unused memory.
 #[derive(Debug)]
 pub(super) struct Freeing {
     unused: UnusedMemory,
-    /// Since when.
+    /// When freeing started.
     began: Instant,
-    /// When to give back the next part without being asked.
+    /// When the next step is due.
     due: Instant,
-    /// How long to wait behind the next part.
+    /// Delay between steps.
     pause: Duration,
 }
 
@@ -33,17 +33,17 @@ impl Freeing {
         Freeing { unused, began: now, due: now + PAUSE_MIN, pause: PAUSE_MIN }
     }
 
-    /// Whether there is nothing left.
+    /// Returns whether all unused memory has been freed.
     pub(super) fn is_over(&self) -> bool {
         self.unused.is_empty()
     }
 
-    /// Whether something of this range is still in use.
+    /// Returns whether part of `range` has not been freed yet.
     pub(super) fn concerns(&self, range: &Range<u64>) -> bool {
         self.unused.overlap(range)
     }
 
-    /// One that got nowhere is not tried again at once.
+    /// Schedules the next step, backing off if this one made no progress.
     fn tried(&mut self, done: bool) {
         self.pause = if done { PAUSE_MIN } else { (self.pause * 2).min(PAUSE_MAX) };
         self.due = Instant::now() + self.pause;
@@ -51,10 +51,10 @@ impl Freeing {
 }
 
 impl Deputy {
-    /// Gives back a part; returns when to ask again, if there is more.
+    /// Frees one chunk if it is due. Returns when to call again, if memory remains.
     ///
-    /// A thread without work is used as soon as there is one. If all are in calls, the body waits too, and a call is
-    /// interrupted that can be without being noticed: it begins its timeout anew then.
+    /// Uses an idle thread if there is one. If all threads stay in calls, the body is blocked too, so a call that can
+    /// be restarted transparently is interrupted. That restarts its timeout.
     pub(super) fn free_some(&mut self, now: Instant) -> Option<Instant> {
         let open = self.processes.iter().filter(|(_, home)| !home.freeing.is_over());
         let (pid, home) = open.min_by_key(|(_, home)| home.freeing.due)?;
@@ -75,9 +75,9 @@ impl Deputy {
         open.map(|home| home.freeing.due).min()
     }
 
-    /// The thread to use, and whether it has no work.
+    /// Chooses a thread to free memory with, and returns its TID and whether it is idle.
     fn thread_for_freeing(&self, pid: u32) -> Option<(u32, bool)> {
-        // One that job control keeps is left alone.
+        // Skip threads that are stopped by job control.
         let own = self.threads.iter().filter(|(_, thread)| thread.pid == pid && !thread.job_stopped);
         let able = own.filter_map(|(tid, thread)| match &thread.state {
             Shadow::Parked(_) | Shadow::Dozing(_) => Some((*tid, true)),
@@ -100,18 +100,18 @@ impl Deputy {
         match freed {
             Ok(done) => done,
             Err(error) => {
-                tracing::debug!(pid, tid, %error, "a deputy's memory is not given back now");
+                tracing::debug!(pid, tid, %error, "cannot free a deputy's unused memory now");
                 false
             }
         }
     }
 
-    /// A thread that has just become free gives back a little, before it does anything else.
+    /// Frees a small chunk using a thread that has just finished a call, before it starts other work.
     pub(super) fn free_between_calls(&mut self, pid: u32, task: Stopped) -> Shadow {
         self.free_with(pid, task, BETWEEN_BUDGET).map_or(Shadow::Lost, Shadow::Parked)
     }
 
-    /// All of it, since something else is to be there.
+    /// Frees all remaining memory, because something else is about to be mapped there.
     pub(super) fn free_all(&mut self, pid: u32, mut task: Stopped) -> Result<Stopped, TraceError> {
         while self.has_unused(pid) {
             task = self.free_with(pid, task, FORCED_BUDGET)?;
@@ -127,12 +127,12 @@ impl Deputy {
         done.and_then(|()| task.ok_or(TraceError::Died(tid)))
     }
 
-    /// Whether the process has memory to give back.
+    /// Returns whether the process still has memory to free.
     pub(super) fn has_unused(&self, pid: u32) -> bool {
         self.processes.get(&pid).is_some_and(|home| !home.freeing.is_over())
     }
 
-    /// Everything that is not a file's was unmapped in this deputy.
+    /// Records that all of this deputy's memory except file mappings has been unmapped.
     pub fn was_cleared(&mut self, pid: u32) {
         if let Some(home) = self.processes.get_mut(&pid) {
             home.freeing = Freeing::of(UnusedMemory::default());
@@ -140,7 +140,7 @@ impl Deputy {
     }
 }
 
-/// Has a thread give memory back for so long.
+/// Injects calls into the thread to free memory for up to `budget`.
 fn free(
     unused: &mut UnusedMemory,
     waiter: &Waiter,
@@ -153,30 +153,31 @@ fn free(
     remote.release()
 }
 
-/// Whether a call can be interrupted while it waits, and be issued again, without being noticed.
+/// Returns whether a blocked call can be interrupted and restarted without the program noticing.
 fn goes_on_behind_a_stop(nr: u32) -> bool {
     matches!(on_stop(nr), Some(OnStop::GoesOn | OnStop::Leaks))
 }
 
-/// A thread that waits for a disk would not stop before that is done.
+/// Returns whether the thread is in interruptible sleep. One that waits for disk I/O would not stop until that
+/// completes.
 fn sleeps(pid: u32, tid: u32) -> bool {
     procfs::state(&format!("{pid}/task/{tid}")).is_ok_and(|state| state == 'S')
 }
 
-/// For how long a thread without work gives back at a time.
+/// Time budget of one step on an idle thread.
 const IDLE_BUDGET: Duration = Duration::from_micros(1500);
 
-/// Between two calls.
+/// Time budget of a step between two calls. Zero frees the minimum amount.
 const BETWEEN_BUDGET: Duration = Duration::ZERO;
 
-/// When a call was interrupted for it: 256 MiB, mostly.
+/// Time budget of a step for which a call was interrupted, usually enough for 256 MiB.
 const FORCED_BUDGET: Duration = Duration::from_millis(25);
 
-/// Between two parts.
+/// Normal delay between two steps.
 const PAUSE_MIN: Duration = Duration::from_millis(4);
 
-/// Between two attempts, if the first ones got nowhere.
+/// Maximum delay between attempts that make no progress.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// How long threads may all be in calls before one is interrupted.
+/// How long all threads may stay in calls before one is interrupted to free memory.
 const PATIENCE: Duration = Duration::from_millis(40);

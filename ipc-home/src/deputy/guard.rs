@@ -1,7 +1,8 @@
-//! Makes processes that open certain files wait, with fanotify permission events. The warden itself never waits.
+//! Blocks processes that open certain files, using fanotify permission events. The warden's own opens are never
+//! blocked.
 //!
-//! This takes a thread that does nothing else: the warden's other threads open these files too and would wait for themselves, and
-//! deadlines must hold however busy those are.
+//! This needs a dedicated thread. The warden's other threads open these files too and would deadlock on their own
+//! events, and deadlines must be met however busy those threads are.
 
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, pipe};
@@ -18,29 +19,29 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::getegid;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
-/// How long a process of another user waits for a family to come home.
+/// How long a process of another user is blocked while waiting for the family to come home.
 const OTHER_USERS_WAIT: Duration = Duration::from_secs(5);
 
-/// Decides who waits. It runs in the guard's thread, and must not open a watched file.
+/// Decides which opens are blocked. It runs on the guard's thread and must not open a watched file.
 pub(super) trait Rule: Send + 'static {
-    /// How long a process of the family's own user waits; `None` for as long as it takes.
+    /// How long a process of the family's own user is blocked; `None` means no limit.
     const OWN_WAIT: Option<Duration>;
 
-    /// Whether this process has to wait.
+    /// Returns whether this open must be blocked.
     fn holds(&mut self, opening: &Opening) -> bool;
 
-    /// Notifies the warden that a process has begun to wait.
+    /// Notifies the warden that a process is now blocked.
     fn notify(&mut self);
 
-    /// A process has waited until its deadline and is about to go on.
+    /// Called when a blocked open has reached its deadline, just before it is allowed.
     fn give_up(&mut self, opening: &Opening);
 }
 
-/// Dropping it lets all waiting processes go on.
+/// A fanotify group and its thread, which block opens of the watched files. Dropping it unblocks all processes.
 #[derive(Debug)]
 pub(super) struct Guard {
     state: Arc<State>,
-    /// The thread ends when this is closed.
+    /// Closing this pipe stops the thread.
     _end: PipeWriter,
 }
 
@@ -52,17 +53,19 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// With their deadlines.
+    /// The blocked opens, with their deadlines.
     waiting: Vec<(Opening, Option<Instant>)>,
-    /// A deadline has passed. Other users do not wait any more, since each of their calls would take as long.
+    /// Set once a deadline has passed. Other users are then no longer blocked, because each of their opens would be
+    /// delayed just as long.
     is_overdue: bool,
 }
 
 impl Guard {
-    /// Starts a guard without files for a family of this user.
+    /// Starts a guard for a family of this user, with no files watched yet.
     ///
     /// # Errors
-    /// The kernel's; EPERM where this process is not root of the machine.
+    /// Fails if the fanotify group or thread cannot be created: EPERM if this process is not root in the initial user
+    /// namespace.
     pub(super) fn begin(user: u32, rule: impl Rule) -> io::Result<Guard> {
         let (end, held) = pipe()?;
         let group = group_for(user).map_err(|error| match error.raw_os_error() {
@@ -82,7 +85,7 @@ impl Guard {
     /// Applies the rule to every later `open` of this file.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Returns the errno of `fanotify_mark`.
     pub(super) fn watch(&self, file: &File) -> io::Result<()> {
         Ok(openings::watch(self.state.group.as_fd(), file.as_fd())?)
     }
@@ -93,7 +96,7 @@ impl Guard {
         let _ = openings::unwatch(self.state.group.as_fd(), file.as_fd());
     }
 
-    /// Lets some of the waiting processes go on.
+    /// Allows the blocked opens for which `may_continue` returns true.
     pub(super) fn release(&self, may_go_on: impl Fn(&Opening) -> bool) {
         let mut queue = self.state.queue();
         for (opening, _) in queue.waiting.extract_if(.., |(opening, _)| may_go_on(opening)) {
@@ -101,7 +104,7 @@ impl Guard {
         }
     }
 
-    /// Whether a process waits, or has waited in vain.
+    /// Returns whether a process is blocked or has timed out, either of which requires the family to come home.
     pub(super) fn is_wanted(&self) -> bool {
         let queue = self.state.queue();
         queue.is_overdue || !queue.waiting.is_empty()
@@ -118,7 +121,7 @@ impl State {
             if failed || !polled[1].revents().is_empty() {
                 return;
             }
-            // One event for each turn, so that a flood of them delays no deadline.
+            // Handle one event per iteration, so that a flood of events cannot delay a deadline.
             if let Ok(Some(opening)) = openings::next(self.group.as_fd()) {
                 self.admit(opening, user, &mut rule);
             }
@@ -138,13 +141,13 @@ impl State {
         rule.notify();
     }
 
-    /// Lets the processes go on whose deadline has passed, and returns the time until the next deadline.
+    /// Allows the opens whose deadline has passed, and returns the time until the next deadline.
     fn expire(&self, rule: &mut impl Rule) -> Option<Duration> {
         let (mut queue, now) = (self.queue(), Instant::now());
         let overdue: Vec<_> =
             queue.waiting.extract_if(.., |(_, deadline)| deadline.is_some_and(|due| due <= now)).collect();
         if !overdue.is_empty() && !std::mem::replace(&mut queue.is_overdue, true) {
-            tracing::warn!("the family has not come home in time: others open its files without waiting");
+            tracing::warn!("the family did not come home in time; other users' opens of its files are no longer blocked");
         }
         let next = queue.waiting.iter().filter_map(|(_, deadline)| *deadline).min();
         drop(queue);
@@ -156,7 +159,7 @@ impl State {
     }
 
     fn allow(&self, opening: &Opening) {
-        // A process that has ended needs no answer.
+        // This fails only if the process has exited, and then it needs no response.
         let _ = openings::allow(self.group.as_fd(), opening);
     }
 
@@ -203,7 +206,7 @@ mod tests {
     fn others_wait_and_this_process_does_not() {
         let (notify, notified) = mpsc::channel();
         let Ok(guard) = Guard::begin(0, Everybody(notify)) else {
-            return println!("this needs root of the machine");
+            return println!("skipped: this test needs root in the initial user namespace");
         };
         let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
         guard.watch(file.as_file()).unwrap();

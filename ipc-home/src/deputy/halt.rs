@@ -1,4 +1,4 @@
-//! Stopping a shadow thread for whoever changes the mappings of its process.
+//! Temporarily stops a shadow thread, so that the caller can inject calls that change the mappings of its process.
 
 use migration::process::landing::without_leak;
 use migration::process::tracee::{Running, Stopped, TraceError, Waiter};
@@ -10,30 +10,32 @@ use super::state::{Shadow, Thread};
 use super::work::{Call, Work};
 
 impl Deputy {
-    /// Does some work with a stopped thread of a process; a call that it is in goes on afterwards as if nothing had happened.
+    /// Runs `work` on a stopped thread of the process. If the thread was in a call, the call resumes transparently
+    /// afterwards.
     ///
     /// # Errors
-    /// `Died` when no thread of the process can be had, else what the work says.
+    /// Returns `Died` if no thread of the process can be stopped, or else the error from `work`.
     pub fn with_thread<E: From<TraceError>>(
         &mut self,
         pid: u32,
         work: impl FnOnce(Stopped) -> Result<Stopped, E>,
     ) -> Result<(), E> {
-        // A thread may be in the middle of something else, such as a signal; that is dealt with when it is asked again.
+        // A thread may be busy with another event, such as a signal. That event is handled, and the next round tries
+        // again.
         for _ in 0..ROUNDS_MAX {
             for tid in self.willing(pid) {
                 let Some((thread, task, call)) = self.take_halted(tid)? else { continue };
                 return self.with_halted_thread(thread, task, call, work);
             }
         }
-        tracing::debug!(pid, states = ?self.states(), "no shadow thread can be had");
+        tracing::debug!(pid, states = ?self.states(), "no shadow thread could be stopped");
         Err(TraceError::Died(pid).into())
     }
 
-    /// The same with just this thread, if it can be had now.
+    /// Like [`Deputy::with_thread`], but uses only thread `tid`. Returns false if it cannot be stopped now.
     ///
     /// # Errors
-    /// As [`Deputy::with_thread`].
+    /// Fails in the same cases as [`Deputy::with_thread`].
     pub(super) fn with_this_thread(
         &mut self,
         tid: u32,
@@ -43,7 +45,7 @@ impl Deputy {
         self.with_halted_thread(thread, task, call, work).map(|()| true)
     }
 
-    /// The threads of a process that are not on their way to their end, those first that are easily disturbed.
+    /// Returns the threads of a process that are not exiting, those that are cheapest to stop first.
     fn willing(&self, pid: u32) -> Vec<u32> {
         let own = self.threads.iter().filter(|(_, thread)| thread.pid == pid);
         let mut willing: Vec<(u8, u32)> =
@@ -62,7 +64,8 @@ impl Deputy {
         let tid = task.tid();
         let (task, done) = borrowed(&self.waiter, task, work);
         if thread.job_stopped || (thread.settling && call.is_some()) {
-            // The stop that it stood in is over: the kernel says it again. A thread that is gone needs none.
+            // Injection ended the thread's previous stop, so make the kernel report it again. This fails only if the
+            // thread is dead.
             let _ = ptrace::interrupt(tid);
         }
         thread.state = match (task, call) {
@@ -78,10 +81,10 @@ impl Deputy {
         done
     }
 
-    /// Takes a thread out that stands still now, with the call that it is in.
+    /// Stops a thread and removes it from the table. Returns it with the call that it is in, if any.
     ///
     /// # Errors
-    /// When it does not stop in time: it would not the next time, and nothing else is done while it is waited for.
+    /// Fails if the thread does not stop in time. Retrying is pointless, and the warden is blocked while it waits.
     fn take_halted(&mut self, tid: u32) -> Result<Option<(Thread, Stopped, Option<Call>)>, TraceError> {
         let Some(mut thread) = self.threads.remove(&tid) else { return Ok(None) };
         let state = std::mem::replace(&mut thread.state, Shadow::Lost);
@@ -96,8 +99,8 @@ impl Deputy {
         late.map_or(Ok(None), Err)
     }
 
-    /// Stops a thread where it is, or says where it stands instead. Whatever else the stop turns out to be is dealt
-    /// with as always.
+    /// Tries to stop a thread. If it stops for another reason, that event is handled normally and the resulting state
+    /// is returned.
     fn halt(&mut self, thread: &mut Thread, state: Shadow) -> Halted {
         let (task, call) = match state {
             Shadow::Parked(task) => return Halted::Here(task, None),
@@ -106,7 +109,7 @@ impl Deputy {
             Shadow::Calling(task, call) => (task, Some(call)),
         };
         match self.stop_of(&task) {
-            // The stop was asked for to end its call.
+            // This stop was requested in order to abort the thread's call.
             Ok(Event::Stop(libc::SIGTRAP))
                 if thread.settling
                     && let Some(call) = call =>
@@ -121,7 +124,7 @@ impl Deputy {
             }
             Ok(event) => Halted::Otherwise(self.stopped(thread, task.stopped(), call, event)),
             Err(error) => {
-                tracing::debug!(tid = task.tid(), %error, "a shadow thread cannot be had");
+                tracing::debug!(tid = task.tid(), %error, "cannot stop a shadow thread");
                 let is_late = !matches!(error, TraceError::Died(_));
                 let state = still_running(error, task, call);
                 if is_late { Halted::Late(state, error) } else { Halted::Otherwise(state) }
@@ -129,8 +132,8 @@ impl Deputy {
         }
     }
 
-    /// Has a thread stop and tells as what it did. One that dies is reported later; one that does not stop in time runs
-    /// on as before, and its stop will be an event like any other.
+    /// Interrupts a thread and returns the event with which it stopped. If it dies, its exit is reported later. If it
+    /// does not stop in time, it keeps running and its stop is handled later as a normal event.
     pub(super) fn stop_of(&self, task: &Running) -> Result<Event, TraceError> {
         task.interrupt()?;
         let event = self.waiter.news(task)?;
@@ -142,7 +145,8 @@ impl Deputy {
         Ok(event)
     }
 
-    /// What a stop that was asked for says of job control: it is a stop of its own there, and SIGCONT ends it.
+    /// Updates the job control state from a requested stop, which shows up as a group-stop while the process is stopped
+    /// and as SIGTRAP after SIGCONT.
     pub(super) fn job_control(&mut self, thread: &mut Thread, tid: u32, stop: Event) {
         match stop {
             Event::Stop(libc::SIGTRAP) => thread.continued(&mut self.effects, tid),
@@ -151,28 +155,28 @@ impl Deputy {
         }
     }
 
-    /// Where each thread stands, for logs.
+    /// Describes the state and queued work of each thread, for logs.
     #[must_use]
     pub fn states(&self) -> Vec<String> {
         let all = self.threads.iter();
         all.map(|(tid, thread)| {
             let queue: Vec<_> = thread.queue.iter().map(Work::name).collect();
-            format!("{tid} of {}: {}, then {queue:?}", thread.pid, thread.state.name())
+            format!("thread {tid} of process {}: {}, queued: {queue:?}", thread.pid, thread.state.name())
         })
         .collect()
     }
 }
 
 enum Halted {
-    /// With the call that it is in.
+    /// The thread is stopped, in this call if any.
     Here(Stopped, Option<Call>),
-    /// Something else happened just then.
+    /// Another event occurred instead, leaving the thread in this state.
     Otherwise(Shadow),
-    /// It did not stop.
+    /// The thread did not stop in time.
     Late(Shadow, TraceError),
 }
 
-/// Where a thread stands that could not be stopped.
+/// Returns the state of a thread that could not be stopped.
 pub(super) fn still_running(error: TraceError, task: Running, call: Option<Call>) -> Shadow {
     match (error, call) {
         (TraceError::Died(_), _) => Shadow::Lost,
@@ -182,14 +186,14 @@ pub(super) fn still_running(error: TraceError, task: Running, call: Option<Call>
 }
 
 impl Deputy {
-    /// Whether a stop that was asked for came between the `int3` behind a call and its trap. The trap must be taken
-    /// before anything else runs in the thread, or it passes for the end of that.
+    /// Returns whether a requested stop came between the `int3` after a call and its SIGTRAP. That trap must be
+    /// consumed before anything else runs in the thread, or it would be mistaken for the end of the next call.
     pub(super) fn has_trap_pending(&self, task: &Stopped, event: Event) -> bool {
         event == Event::Stop(libc::SIGTRAP) && self.is_behind_call(task)
     }
 }
 
-/// Whom to ask first: a thread in a call is disturbed only when there is no other.
+/// Ranks threads for stopping, lowest first. A thread in a call is interrupted only if there is no other.
 fn reluctance(state: &Shadow) -> Option<u8> {
     match state {
         Shadow::Parked(_) => Some(0),
@@ -199,8 +203,9 @@ fn reluctance(state: &Shadow) -> Option<u8> {
     }
 }
 
-/// The thread gets its registers and mask back, so that the kernel restarts the call that was interrupted; also if the
-/// work has failed, unless the thread is gone or did not come back from it. Then its next stop is an event.
+/// Runs `work` on a thread and then restores its registers and signal mask, so that the kernel restarts the interrupted
+/// call. It also does so if `work` fails, unless the thread has died or did not return; its next stop is then handled
+/// as a normal event.
 pub(super) fn borrowed<E: From<TraceError>>(
     waiter: &Waiter,
     task: Stopped,
@@ -213,7 +218,7 @@ pub(super) fn borrowed<E: From<TraceError>>(
     };
     let (task, done) = match work(task) {
         Ok(task) => (task, Ok(())),
-        // It may be a new program by now, whose registers are its own.
+        // The thread may have called exec, and then the saved registers no longer apply.
         Err(error) if waiter.has_kept(tid) => return (None, Err(error)),
         Err(error) => (Running::attached(tid).stopped(), Err(error)),
     };
@@ -224,5 +229,5 @@ pub(super) fn borrowed<E: From<TraceError>>(
     }
 }
 
-/// A thread that is busy with one thing after the other is asked again so often.
+/// Maximum number of attempts to stop a thread that keeps reporting other events.
 const ROUNDS_MAX: u32 = 10;

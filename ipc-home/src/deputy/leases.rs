@@ -28,8 +28,8 @@ use polled::Polled;
 /// Device and inode.
 pub(super) type FileId = (u64, u64);
 
-/// The mapped files of a family. The warden gets SIGIO when [`Leases::is_wanted`] may have become true. Dropping this releases
-/// the leases.
+/// The files that a family has mapped with `MAP_SHARED`. The warden gets SIGIO when [`Leases::needs_recall`] may have
+/// become true. Dropping this releases the leases.
 #[derive(Debug, Default)]
 pub struct Leases {
     leased: Leased,
@@ -39,10 +39,10 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// The name of a file that is open for writing and of which a process has a shared mapping, if there is one.
+    /// Returns the name of a file that the process has mapped shared and that is open for writing, if there is one.
     ///
     /// # Errors
-    /// When the process is gone.
+    /// Fails if the process has exited.
     pub fn find_written(pid: u32) -> io::Result<Option<String>> {
         let is_written = |map: &MapLine| {
             let file = Pinned::mapping(pid, map.start..map.end).and_then(|inode| open_to_lease(&inode));
@@ -51,44 +51,44 @@ impl Leases {
         Ok(shared_files(pid)?.find(is_written).map(|map| map.name))
     }
 
-    /// Keeps every file of which a process has a shared mapping.
+    /// Starts monitoring every file that the process has mapped shared.
     ///
     /// # Errors
-    /// The outer one when the process is gone. The inner one names a file that is open for writing.
+    /// The outer error means that the process has exited. The inner error names a file that is open for writing.
     pub fn keep(&mut self, pid: u32) -> io::Result<Result<(), String>> {
         let written =
             shared_files(pid)?.find(|map| !self.take(pid, Pinned::mapping(pid, map.start..map.end)));
         Ok(written.map_or(Ok(()), |map| Err(map.name)))
     }
 
-    /// Keeps the file that a process is about to map. Returns false if it can change unnoticed.
+    /// Starts monitoring the file that a process is about to map. Returns false if it could change undetected.
     pub(super) fn keep_descriptor(&mut self, pid: u32, fd: u64) -> bool {
         !is_open_for_writing(pid, fd) && self.take(pid, Pinned::descriptor(pid, fd))
     }
 
-    /// Whether a writer waits for one of the files, or has changed one.
+    /// Returns whether a writer is waiting for one of the files or has changed one, so that the family must come home.
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         self.leased.is_wanted() || self.polled.has_changed()
     }
 
-    /// Records that a writer waits, which may go on while the family is still away.
+    /// Records that a lease is being broken. The writer may proceed while the family is still away.
     pub fn note_break(&mut self) {
         self.is_incomplete = true;
     }
 
-    /// Whether calls have to be checked with [`Leases::is_written_through`].
+    /// Returns whether calls must be checked with [`Leases::is_writable_through`].
     pub(super) fn is_incomplete(&self) -> bool {
         self.is_incomplete
     }
 
-    /// Whether this descriptor can write one of the files.
+    /// Returns whether this descriptor can write to one of the monitored files.
     pub(super) fn is_written_through(&self, pid: u32, fd: u64) -> bool {
         let file = fs::metadata(format!("/proc/{pid}/fd/{fd}"));
         file.is_ok_and(|file| self.contains(identity(&file))) && is_open_for_writing(pid, fd)
     }
 
-    /// Whether any file has a lease, which writers would run into.
+    /// Returns whether any file has a lease, which would block writers.
     #[must_use]
     pub fn has_leases(&self) -> bool {
         !self.leased.is_empty()
@@ -102,23 +102,24 @@ impl Leases {
         self.leased.file(id).is_some() || self.polled.contains(id)
     }
 
-    /// The open file, if it has a lease.
+    /// Returns the open file, if it has a lease.
     pub(super) fn file(&self, id: FileId) -> Option<Arc<File>> {
         self.leased.file(id)
     }
 
-    /// Releases all files but these.
+    /// Stops monitoring all files that are not in `mapped`.
     pub(super) fn retain(&mut self, mapped: &HashSet<FileId>) {
         self.leased.retain(|id| mapped.contains(&id));
         self.polled.retain(|id| mapped.contains(&id));
     }
 
-    /// Keeps a file for the user of this process. Returns false if it is open for writing, or if the warden has no descriptor or
-    /// thread left to hold it.
+    /// Starts monitoring a file on behalf of the user of this process. Returns false if it is open for writing, or if
+    /// the warden has run out of descriptors or threads.
     pub(super) fn take(&mut self, pid: u32, inode: io::Result<Pinned>) -> bool {
         match inode.and_then(|inode| self.hold(pid, inode)) {
             Ok(()) => true,
-            // Otherwise it is unmapped or closed by now, or root may not see it and no page of it reaches a guest.
+            // Any other error is harmless: the file is unmapped or closed by now, or root cannot read it and so no page
+            // of it reaches a guest.
             Err(error) => !matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EMFILE | libc::ENFILE)),
         }
     }
@@ -140,13 +141,13 @@ impl Leases {
         if is_written {
             return Err(io::Error::from_raw_os_error(libc::EAGAIN));
         }
-        // The group's bits are the upper limit of an ACL too.
+        // The group bits are also the upper limit (mask) of an ACL.
         self.is_incomplete |= may_lease(user, &seen) || seen.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0;
         self.polled.add(inode, &seen)
     }
 }
 
-/// Whether the kernel would let this user take a lease on the file.
+/// Returns whether the kernel would let this user take a lease on the file.
 pub(super) fn may_lease(user: u32, file: &Metadata) -> bool {
     user == 0 || user == file.uid()
 }
@@ -155,14 +156,15 @@ pub(super) fn identity(file: &Metadata) -> FileId {
     (file.dev(), file.ino())
 }
 
-/// The shared mappings of a process that must follow their files.
+/// Returns the shared file mappings of a process that must stay coherent with their files.
 fn shared_files(pid: u32) -> io::Result<impl Iterator<Item = MapLine>> {
     let is_exempt = |name: &str| is_published_only(name) || NameCache::at(name).is_some();
     let is_file = move |map: &MapLine| map.inode != 0 && shared::at_home(pid, map).is_none();
     Ok(procfs::maps(pid)?.into_iter().filter(move |map| map.shared && is_file(map) && !is_exempt(&map.name)))
 }
 
-/// Opens a file, unless a lease on it is impossible or says nothing about writers.
+/// Opens a file for leasing. Returns `None` if a lease is impossible or would not reveal writers, as on a network file
+/// system.
 fn open_to_lease(inode: &Pinned) -> io::Result<Option<File>> {
     if !inode.metadata()?.is_file() || inode.is_on_file_server() {
         return Ok(None);
@@ -173,7 +175,8 @@ fn open_to_lease(inode: &Pinned) -> io::Result<Option<File>> {
     }
 }
 
-/// Whether a file is open for writing. The kernel reveals that only by refusing a lease, so one is held between two system calls.
+/// Returns whether a file is open for writing. The kernel reveals that only by refusing a lease, so one is taken and
+/// released at once.
 fn has_writers(file: File) -> bool {
     let taken = lease::take(file.as_fd());
     lease::release(file.as_fd());

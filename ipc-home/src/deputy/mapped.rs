@@ -1,4 +1,4 @@
-//! What a file or memory is that a deputy maps for its body: whose pages they are from then on.
+//! Classifies what a deputy maps for its body, and so decides where the pages are kept from then on.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,14 +14,15 @@ use super::{Deputy, descriptors};
 use crate::protocol::SharedPart;
 use crate::syscall::marshal::Placed;
 
-/// What a process away from home has mapped there.
+/// The kind of object that a migrated process has mapped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Mapped {
-    /// A file, whose pages home has.
+    /// A file, whose pages are fetched from home.
     File,
-    /// Memory that the family shares where it is.
+    /// Shared memory of the family, which is kept on the guest.
     Shared(SharedPart),
-    /// Memory that strangers have, too, or with too much in it: the family has to come for it.
+    /// Shared memory that processes outside the family also use, or that has too much content to send. The family must
+    /// come home.
     AtHome,
 }
 
@@ -46,9 +47,9 @@ pub(super) enum Mapper {
 }
 
 impl Deputy {
-    /// Decides who maps a file. This leases the file before the body can see a page of it.
+    /// Decides how to serve an `mmap`. This leases the file before the body can see any page of it.
     pub(super) fn mapper(&mut self, pid: u32, &[_, length, _, flags, fd, _]: &[u64; 6]) -> Mapper {
-        // Without a length the call fails, with the errno that the kernel chooses.
+        // A zero length makes the call fail. Let the kernel choose the errno.
         if flags & ANONYMOUS != 0 || length == 0 {
             return Mapper::Deputy;
         }
@@ -75,12 +76,13 @@ impl Deputy {
         } else if length > PAGE {
             Mapper::Refused
         } else {
-            // A single page is a flag, such as dconf's, whose users abort if it cannot be mapped.
+            // A single page is usually a flag file, such as dconf's, whose users abort if it cannot be mapped.
             Mapper::Deputy
         }
     }
 
-    /// Whether a call would miss what the guest has in shared memory, or change a file of which the guest has copies.
+    /// Returns whether a call would access shared memory whose content is on the guest, or change a file of which the
+    /// guest has copies.
     pub(super) fn conflicts_with_mappings(&self, pid: u32, nr: u32, placed: &Placed, slot: u64) -> bool {
         let checks_memory = self.shared.has_files();
         let checks_files = self.leases.is_incomplete() && self.can_come_home(pid);
@@ -92,15 +94,16 @@ impl Deputy {
             && descriptors::used_for_content(nr, placed, slot).into_iter().any(conflicts)
     }
 
-    /// Whether an `open` with `O_NONBLOCK` may have failed for a warden's lease. Made again at home, it waits instead.
+    /// Returns whether an `open` with `O_NONBLOCK` may have failed because of a warden's lease. When repeated at home,
+    /// it blocks instead.
     pub(super) fn has_met_lease(&self, pid: u32, nr: u32, result: i64) -> bool {
         result == -i64::from(libc::EAGAIN) && descriptors::opens(nr) && self.can_come_home(pid)
     }
 
-    /// What a deputy has mapped at this address for its body.
+    /// Classifies the mapping that the deputy has made at this address for its body.
     pub(super) fn mapped(&mut self, pid: u32, address: i64) -> Mapped {
         if !self.terms.supplements {
-            // It maps nothing shared that can be written, and fetches the rest like a file.
+            // An older guest has no writable shared mappings, and fetches read-only ones like a file.
             return Mapped::File;
         }
         let family: Vec<u32> = self.pids().collect();
@@ -112,13 +115,13 @@ impl Deputy {
         };
         let mapped = self.shared.mapped(mapping, self.terms, &mut self.leases);
         mapped.unwrap_or_else(|error| {
-            tracing::warn!(pid, %error, "shared memory cannot be had away from home");
+            tracing::warn!(pid, %error, "cannot use this shared memory on a guest; the family must come home");
             Mapped::AtHome
         })
     }
 }
 
-/// The pages that are not empty, if they are few.
+/// Returns the non-zero pages of a file by offset, or `None` if there are more than [`CONTENT_PAGES_MAX`].
 pub(super) fn content(file: &File, bytes: u64) -> io::Result<Option<BTreeMap<u64, Vec<u8>>>> {
     let mut content = BTreeMap::new();
     for part in shared::written(file, 0..bytes)? {
@@ -136,11 +139,11 @@ pub(super) fn content(file: &File, bytes: u64) -> io::Result<Option<BTreeMap<u64
     Ok(Some(content))
 }
 
-/// A bit of `MAP_SHARED` and of `MAP_SHARED_VALIDATE`.
+/// The bit that `MAP_SHARED` and `MAP_SHARED_VALIDATE` have in common.
 const SHARED: u64 = 1;
 const ANONYMOUS: u64 = libc::MAP_ANONYMOUS as u64;
 
-/// What travels in the answer to `mmap`.
+/// Maximum number of pages that are sent in the reply to `mmap`.
 const CONTENT_PAGES_MAX: usize = 32;
 
 #[cfg(test)]

@@ -1,18 +1,14 @@
-//! The deputies of a family: every shadow thread executes its body thread's calls, one at a time.
+//! The deputies of a family. Each shadow thread executes the system calls of its body thread, one at a time.
 //!
 //! ```text
-//!                work                      int3 behind the call
-//!   ┌──────▶ Parked ─────────▶ Calling ─────────────────────────┐
-//!   │          │  ▲               │ signal with a handler       │
-//!   │    2 ms  │  │               └──▶ Signal, then Return ──▶──┤
-//!   │          ▼  │ stop                                        │
-//!   │        Dozing ── work: interrupt                          │
-//!   └───────────────────────────────────────────────────────────┘
+//! Parked ── work ──▶ Calling ── int3 after the call ──▶ Parked
+//! Calling ── signal with a handler ──▶ send Signal, then Return ──▶ Parked
+//! Parked ── 2 ms without work ──▶ Idle ── work: interrupt and stop ──▶ Parked
 //! ```
-//! A parked thread hears no signals: the kernel does not wake a stopped tracee (measured). So a thread without work
-//! dozes in pause(2), with the body's signal mask, and home's kernel delivers to it like to any thread.
+//! A parked thread receives no signals, because the kernel does not wake a stopped tracee. A thread without work
+//! therefore idles in pause(2) with the body's signal mask, where home's kernel delivers signals to it as usual.
 //!
-//! Nothing here waits: each method does what can be done now and leaves what there is to say in [`Deputy::take`].
+//! No method blocks. Each does what is possible now and queues its outputs for [`Deputy::next_effect`].
 
 mod anchor;
 mod births;
@@ -76,19 +72,19 @@ pub struct Deputy {
     waiter: Rc<Waiter>,
     processes: BTreeMap<u32, Home>,
     threads: HashMap<u32, Thread>,
-    /// New tasks whose first stop came before their parent's event.
+    /// New tasks whose first stop was reported before their parent's clone event.
     early: HashSet<u32>,
     effects: VecDeque<Effect>,
     calls: u64,
-    /// Those of them that cannot be taken back.
+    /// Number of executed calls that had side effects.
     lasting_calls: u64,
-    /// For a family that may do less than its user.
+    /// Present if the family is confined.
     confinement: Option<Confinement>,
-    /// The family comes home: nothing is executed any more.
+    /// The family is coming home, so no more calls are executed.
     recalled: bool,
-    /// Of the guest.
+    /// The protocol features of the current guest.
     terms: Terms,
-    /// Signals that came since then.
+    /// Signals that arrived since the recall, by thread.
     held: HashMap<u32, Vec<Vec<u8>>>,
     shared: SharedMemory,
     leases: Leases,
@@ -97,7 +93,7 @@ pub struct Deputy {
 }
 
 impl Deputy {
-    /// A family without processes, which will share this memory and read these files.
+    /// Creates a deputy with no processes yet, for a family with this shared memory and these mapped files.
     #[must_use]
     pub fn new(foothold: Foothold, waiter: Rc<Waiter>, shared: SharedMemory, leases: Leases) -> Deputy {
         Deputy {
@@ -119,10 +115,10 @@ impl Deputy {
         }
     }
 
-    /// Takes in a process that has just become a deputy.
+    /// Adds a process that has just become a deputy.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the process has exited.
     pub fn adopt(
         &mut self,
         image: &ProcessImage,
@@ -153,89 +149,90 @@ impl Deputy {
         Ok(())
     }
 
-    /// A process has a new program: its former shadow threads are gone.
+    /// Removes a process that has called exec, which destroyed its shadow threads.
     pub fn forget(&mut self, pid: u32) {
         self.processes.remove(&pid);
         self.threads.retain(|_, thread| thread.pid != pid);
     }
 
-    /// What there is to tell the body or the warden, in order.
+    /// Returns the next queued message for the body or event for the warden.
     pub fn take(&mut self) -> Option<Effect> {
         self.effects.pop_front()
     }
 
-    /// Calls executed so far.
+    /// Returns the number of calls executed so far.
     #[must_use]
     pub fn calls(&self) -> u64 {
         self.calls
     }
 
-    /// Those of them that have left something behind; see [`is_lasting`](crate::syscall::at_home::is_lasting).
+    /// Returns the number of executed calls that had side effects; see
+    /// [`is_lasting`](crate::syscall::at_home::is_lasting).
     #[must_use]
     pub fn lasting_calls(&self) -> u64 {
         self.lasting_calls
     }
 
-    /// The memory that its processes share.
+    /// Returns the family's shared memory.
     pub fn shared(&mut self) -> &mut SharedMemory {
         &mut self.shared
     }
 
-    /// The leases on the files that its processes have mapped.
+    /// Returns the leases on the files that the family has mapped.
     pub fn leases(&mut self) -> &mut Leases {
         &mut self.leases
     }
 
-    /// Whether its processes share memory.
+    /// Returns whether the family has any shared memory.
     #[must_use]
     pub fn shares_memory(&self) -> bool {
         self.shared.is_there()
     }
 
-    /// The pids of the family, in ascending order.
+    /// Returns the PIDs of the family in ascending order.
     pub fn pids(&self) -> impl Iterator<Item = u32> {
         self.processes.keys().copied()
     }
 
-    /// Threads of all processes.
+    /// Returns the number of threads in all processes.
     #[must_use]
     pub fn threads(&self) -> usize {
         self.threads.len()
     }
 
-    /// Threads of one process.
+    /// Returns the number of threads in one process.
     #[must_use]
     pub fn thread_count(&self, pid: u32) -> usize {
         self.threads.values().filter(|thread| thread.pid == pid).count()
     }
 
-    /// True when no process is left.
+    /// Returns whether no process is left.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.processes.is_empty()
     }
 
-    /// Whether this process is there and not on its way to its end.
+    /// Returns whether this process exists and is not exiting.
     #[must_use]
     pub fn is_alive(&self, pid: u32) -> bool {
         let stays = |thread: &Thread| thread.pid == pid && !matches!(thread.state, Shadow::Ending(_));
         self.processes.contains_key(&pid) && self.threads.values().any(stays)
     }
 
-    /// Whether this task belongs to the family.
+    /// Returns whether this task belongs to the family.
     #[must_use]
     pub fn knows(&self, tid: u32) -> bool {
         self.threads.contains_key(&tid)
     }
 
-    /// The calls that come from now on are from a guest with these terms.
+    /// Sets the protocol features of the guest that sends the calls from now on.
     pub fn serve(&mut self, terms: Terms) {
         self.terms = terms;
     }
 
-    /// A message of a body thread.
+    /// Handles a message from a body thread.
     pub fn message(&mut self, tid: u32, message: FromBody, tail: Bytes) {
-        // The last words of a thread whose process has ended: its guest is told of that end.
+        // Ignore late messages from a thread whose process has exited. Its guest is notified of that exit.
         let Some(thread) = self.threads.get_mut(&tid) else { return };
         if let Some(seq) = message.call() {
             let is_under_way = thread.is_at(seq);
@@ -246,7 +243,7 @@ impl Deputy {
                     let (message, tail) = (message.clone(), tail.clone());
                     return self.effects.push_back(Effect::Send { tid, message, tail });
                 }
-                Asked::Stale => return tracing::warn!(tid, seq, "a call that nobody waits for"),
+                Asked::Stale => return tracing::warn!(tid, seq, "ignoring a call with a stale sequence number"),
             }
         }
         match message {

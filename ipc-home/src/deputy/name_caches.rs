@@ -1,4 +1,4 @@
-//! The caches of SSSD and nscd, which every program maps that has looked up a user, a group or a host.
+//! The cache files of SSSD and nscd, which a program maps when it looks up a user, a group or a host.
 //!
 //! Their daemon writes them all the time, so a copy at a guest would be stale. But the client libraries fall back to the daemon's
 //! socket when `mmap` fails or the header says that the cache is not usable. So away from home `mmap` of a cache fails, and an
@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-/// Whose cache a file is.
+/// The daemon that owns a cache file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NameCache {
     Sssd,
@@ -24,14 +24,14 @@ const DIRECTORIES: [(&str, NameCache); 6] = [
 ];
 
 impl NameCache {
-    /// The kind of the cache with this path, if it is one. A user who gives another file such a path misleads only their own
-    /// program.
+    /// Returns the kind of cache at this path, if it is one. A user who gives another file such a path affects only
+    /// their own program.
     pub(super) fn at(path: &str) -> Option<NameCache> {
         let parent = Path::new(path).parent()?;
         DIRECTORIES.into_iter().find(|(directory, _)| parent == Path::new(directory)).map(|(_, kind)| kind)
     }
 
-    /// Marks a copy of the first page as not usable. The rest stays as it is, for a lookup that is under way.
+    /// Marks a copy of the cache's first page as unusable. The rest is left unchanged, for any lookup in progress.
     pub(super) fn disable(self, header: &mut [u8]) {
         let (offset, bytes): (usize, &[u8]) = match self {
             // `status` of `struct sss_mc_header` is SSS_MC_HEADER_RECYCLED.

@@ -19,7 +19,7 @@ use crate::proc_files::{self, mappings};
 use crate::protocol::FileClass;
 
 impl Deputy {
-    /// Whether a call with these outputs has read the counters of a process of the family, and which.
+    /// Detects from a call's outputs whether it read a `/proc` counter file of a family process, and returns which one.
     pub(super) fn counters_read(&self, reader: u32, call: &Call, outputs: &[u8]) -> Option<FileClass> {
         let reads = matches!(call.nr.into(), libc::SYS_read | libc::SYS_pread64);
         let counters = Counters::like(outputs.get(size_of::<u32>()..).filter(|_| reads)?)?;
@@ -30,8 +30,9 @@ impl Deputy {
             .then_some(FileClass::Counters(pid, counters))
     }
 
-    /// A call has ended. If it has opened the list of mappings that the guest has sent before it, the descriptor becomes one of a
-    /// file in memory with that list: so it can be read in any portions, wherever the program is by then.
+    /// Post-processes a completed call. If it opened the `/proc` maps file for which the guest sent the body's
+    /// mappings, the descriptor is replaced by a memfd with the merged list. The program can then read it in any
+    /// chunks, even after migrating.
     pub(super) fn show_mappings(
         &self,
         thread: &mut Thread,
@@ -49,7 +50,7 @@ impl Deputy {
         procvm::write(task.tid(), name, format!("{COPY_NAME}{pid}\0").as_bytes())
             .map_err(|_| TraceError::Died(task.tid()))?;
         let mut remote = Remote::trapping(&self.waiter, task, self.foothold.code())?;
-        // Without room for one more descriptor the program sees the list of its deputy.
+        // If no descriptor is available, the program sees the deputy's mappings.
         if let Ok(copy) = remote.call(libc::SYS_memfd_create, [name, libc::MFD_CLOEXEC.into(), 0, 0, 0, 0])? {
             if fill(thread.pid, copy, &text).is_some() {
                 replace(&mut remote, fd, copy)?;
@@ -59,8 +60,8 @@ impl Deputy {
         remote.leave()
     }
 
-    /// Serves `PROCMAP_QUERY`, which only the program's own address space can answer: the family comes home for it. A descriptor
-    /// that [`Deputy::show_mappings`] has replaced becomes the kernel's file again, at the same position.
+    /// Serves `PROCMAP_QUERY`, which needs the program's own address space, by bringing the family home. A descriptor
+    /// that [`Deputy::substitute_maps_file`] has replaced is switched back to the kernel's file, at the same position.
     pub(super) fn query_mappings(
         &mut self,
         thread: &mut Thread,
@@ -113,16 +114,17 @@ fn replace(remote: &mut Remote<'_>, fd: u64, by: u64) -> Result<(), TraceError> 
     remote.call(libc::SYS_dup3, [by, fd, if closes { libc::O_CLOEXEC as u64 } else { 0 }, 0, 0, 0]).map(drop)
 }
 
-/// The process whose list of mappings the file in memory with this path holds.
+/// Returns the PID whose mappings are in the memfd with this path, if it is such a copy.
 fn copied_from(path: &str) -> Option<u32> {
     path.strip_prefix("/memfd:")?.strip_prefix(COPY_NAME)?.strip_suffix(" (deleted)")?.parse().ok()
 }
 
-/// Writes through the deputy's own descriptor, and so with no more rights than that has, whatever it has become meanwhile.
+/// Writes `text` to the deputy's memfd. It uses the deputy's own open file, so the write has no extra privileges even
+/// if the descriptor was replaced.
 fn fill(pid: u32, fd: u64, text: &str) -> Option<()> {
     let process = pidfd::open(pid).ok()?;
     let file = File::from(pidfd::get_fd(process.as_fd(), i32::try_from(fd).ok()?).ok()?);
-    // Only files in memory have seals.
+    // Only memfds and other tmpfs files support seals.
     fcntl_get_seals(&file).ok()?;
     file.write_all_at(text.as_bytes(), 0).ok()
 }
@@ -131,5 +133,5 @@ fn path_of(pid: u32, fd: u64) -> Option<String> {
     fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?.into_os_string().into_string().ok()
 }
 
-/// The name of a copied list of mappings, before the pid.
+/// Name prefix of a memfd that holds a list of mappings. The PID follows it.
 const COPY_NAME: &str = "maps-of-";

@@ -1,4 +1,4 @@
-//! Giving a family's shadow threads back, so that they become the program again.
+//! Releases a family's shadow threads when it comes home, so that they become the program's threads again.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -20,20 +20,20 @@ use super::work::{Call, Work};
 use crate::protocol::FileClass;
 
 impl Deputy {
-    /// Ends every call under way: with its result if it has one, else with the kernel's word that it must be issued
-    /// again. From now on no call is executed and no signal is forwarded.
+    /// Ends every call in progress, with its result if it has completed and otherwise with the kernel's restart code.
+    /// From now on no call is executed and no signal is forwarded.
     ///
-    /// The bodies stand still already.
+    /// The bodies must already be frozen.
     ///
     /// # Errors
-    /// When a thread does not stop.
+    /// Fails if a thread does not stop.
     pub fn recall(&mut self) -> Result<(), TraceError> {
         self.recalled = true;
         let tids: Vec<u32> = self.threads.keys().copied().collect();
         let mut failure = None;
         for tid in tids {
             match self.stop(tid) {
-                // Its end is reported, and nothing of it comes home.
+                // A dead thread's exit is reported separately, and it has no state to restore.
                 Ok(()) | Err(TraceError::Died(_)) => {}
                 Err(error) => failure = Some(error),
             }
@@ -41,7 +41,7 @@ impl Deputy {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Takes a recall back: calls are executed again, and signals that came meanwhile are delivered.
+    /// Cancels a recall: calls are executed again, and the signals held in the meantime are delivered.
     pub fn go_on(&mut self) {
         self.recalled = false;
         for (tid, held) in std::mem::take(&mut self.held) {
@@ -53,7 +53,7 @@ impl Deputy {
                 if action.is_some_and(|action| action.handler > IGNORE) {
                     self.forward_signal(&mut thread, tid, info);
                 } else {
-                    // Its default action is home's kernel's. A thread that is gone needs none.
+                    // Let home's kernel apply the default action. This fails only if the thread is dead.
                     let _ = signal::tgkill(thread.pid, tid, signal);
                 }
             }
@@ -63,30 +63,30 @@ impl Deputy {
         tids.into_iter().for_each(|tid| self.proceed(tid));
     }
 
-    /// Shadow threads without a body thread in the image, and the other way round. The last words of a thread that has
-    /// ended may still be on their way, and its shadow must end too before its process can go on.
+    /// Describes the shadow threads that have no body thread in the image, and vice versa. The exit message of a body
+    /// thread may still be in flight, and its shadow thread must exit too before the process can resume.
     #[must_use]
     pub fn strangers(&self, family: &FamilyImage) -> Vec<String> {
-        // A process that has just been killed here has no place in the image, which may not know it yet.
+        // Skip processes that were just killed at home, which the image may still contain.
         let alive = family.processes.iter().filter(|process| self.is_alive(process.pid));
         let bodies: HashSet<u32> =
             alive.flat_map(|process| &process.threads).map(|thread| thread.tid).collect();
         let shadows = self.threads.iter().filter(|(tid, _)| !bodies.contains(tid));
         let shadows =
-            shadows.map(|(tid, thread)| format!("{tid} of {}: {}", thread.pid, thread.state.name()));
+            shadows.map(|(tid, thread)| format!("thread {tid} of process {}: {}", thread.pid, thread.state.name()));
         let bodies = bodies.iter().filter(|tid| !self.threads.contains_key(tid));
-        shadows.chain(bodies.map(|tid| format!("{tid}: unknown at home"))).collect()
+        shadows.chain(bodies.map(|tid| format!("thread {tid}: unknown at home"))).collect()
     }
 
-    /// Shadow threads that are not at hand after a recall: one that took too long with something, and cannot be given
-    /// back yet.
+    /// Describes the shadow threads that are not parked after a recall, because an operation timed out. They cannot be
+    /// released yet.
     #[must_use]
     pub fn absent(&self) -> Vec<String> {
         let absent = self.threads.iter().filter(|(_, thread)| !matches!(thread.state, Shadow::Parked(_)));
-        absent.map(|(tid, thread)| format!("{tid} of {}: {}", thread.pid, thread.state.name())).collect()
+        absent.map(|(tid, thread)| format!("thread {tid} of process {}: {}", thread.pid, thread.state.name())).collect()
     }
 
-    /// Lends out the threads of a process, the leader first; signals that came meanwhile go into its image.
+    /// Hands the parked threads of a process over to the caller, the leader first.
     pub fn surrender(&mut self, pid: u32) -> Vec<ShadowThread> {
         let mut shadows = Vec::new();
         for (tid, thread) in self.threads.iter_mut().filter(|(_, thread)| thread.pid == pid) {
@@ -98,7 +98,7 @@ impl Deputy {
         shadows
     }
 
-    /// The family was captured at its guest: what its threads have heard of until then, they have.
+    /// Drops the forwarded signals that the captured image shows the body to have received.
     pub fn heard(&mut self, family: &FamilyImage) {
         for seen in family.processes.iter().flat_map(|process| &process.threads) {
             if let Some(thread) = self.threads.get_mut(&seen.tid) {
@@ -107,8 +107,8 @@ impl Deputy {
         }
     }
 
-    /// Has home's half mask and treat signals as the captured family does: the last word of that may have been overtaken by the move,
-    /// and the next guest does not repeat it.
+    /// Updates the deputies' signal masks and actions to match the captured family. The latest updates may have been
+    /// lost in the migration, and the next guest does not resend them.
     pub fn follow(&mut self, family: &FamilyImage) {
         let mut concerned = Vec::new();
         for process in &family.processes {
@@ -116,7 +116,7 @@ impl Deputy {
             let mut wanted = process.actions.clone();
             self.keep_ignored_trap(process.pid, &mut wanted);
             let wanted: BTreeMap<i32, SignalAction> = wanted.into_iter().collect();
-            // Of a default action the image tells nothing, and home alone knows what becomes of children.
+            // The image omits default actions, and only home knows how children are reaped.
             let handled =
                 home.actions.iter().filter(|(_, action)| action.handler != 0).map(|(signal, _)| signal);
             let signals: BTreeSet<i32> = handled.chain(wanted.keys()).copied().collect();
@@ -142,15 +142,15 @@ impl Deputy {
         concerned.into_iter().for_each(|tid| self.rouse(tid));
     }
 
-    /// Every body thread goes on where it was: it is told of the signals that it may not have heard of.
+    /// Resends the unacknowledged signals to every body thread, for a family that resumes on the same guest.
     pub fn tell_all_again(&mut self) {
         let tids: Vec<u32> = self.threads.keys().copied().collect();
         tids.into_iter().for_each(|tid| self.tell_again(tid));
     }
 
-    /// A call that came too late is issued again by its own thread at home. Should the family not come home after all,
-    /// its body may issue it under the same number before it hears of this: then this is the answer, since it would
-    /// take it for one, and issue the call once more.
+    /// Replies that a call arrived too late and must be restarted, which its thread then does at home. If the recall is
+    /// cancelled, the body may resend the call with the same sequence number before this reply arrives. It then gets
+    /// this cached reply instead of an execution, because it will act on the reply and issue the call again.
     pub(super) fn send_back(&mut self, thread: &mut Thread, tid: u32, seq: u64) {
         self.answer(thread, tid, seq, RESTART_ALWAYS, FileClass::Other, Bytes::new());
     }
@@ -164,7 +164,7 @@ impl Deputy {
     fn stop(&mut self, tid: u32) -> Result<(), TraceError> {
         let Some(mut thread) = self.threads.remove(&tid) else { return Ok(()) };
         let queued = thread.queued();
-        tracing::debug!(tid, ?queued, state = thread.state.name(), "recalled");
+        tracing::debug!(tid, ?queued, state = thread.state.name(), "recalling a shadow thread");
         let mut failure = None;
         let state = match std::mem::replace(&mut thread.state, Shadow::Lost) {
             Shadow::Parked(task) => {
@@ -219,7 +219,8 @@ impl Deputy {
         self.interrupted(thread, task, call)
     }
 
-    /// A signal at whose delivery the thread stopped: caught or not, the program at home will see it.
+    /// If the thread stopped for delivery of a signal, holds the signal for the program at home, whether or not it has
+    /// a handler.
     fn hold_if_signal(&mut self, task: &Stopped, event: Event) {
         if matches!(event, Event::Signal(_))
             && let Ok(info) = task.signal_info()
@@ -229,14 +230,14 @@ impl Deputy {
     }
 }
 
-/// The interrupted call will be issued by the program itself, at home: its result must be one with which it can.
+/// Adjusts the result of an interrupted call so that the program can restart it itself at home.
 fn go_on_at_home(task: &Stopped, call: &Call) -> Result<(), TraceError> {
     let registers = task.registers()?;
     let points_to_slot = |placed: &Placed| call.anchor.is_none() && has_pointer(call.nr.into(), &placed.args);
     let instead = match registers.rax.cast_signed() {
-        // Only the recall has interrupted it; if there is a signal after all, it ends with EINTR.
+        // Only the recall interrupted the call. If a signal is delivered after all, it still fails with EINTR.
         INTERRUPTED if leaks_interruption(u64::from(call.nr)) => RESTART_WITHOUT_HANDLER,
-        // The restart block points to a call buffer that will be gone.
+        // The restart block points to a call buffer that is about to be unmapped.
         RESTART_BLOCK if needs_memory(call.nr.into()) && call.placed.as_ref().is_some_and(points_to_slot) => {
             RESTART_WITHOUT_HANDLER
         }

@@ -1,13 +1,14 @@
-//! How a call ends that a signal kept from being executed.
+//! Chooses the result of a call that a signal interrupted before it was executed.
 
 use crate::protocol::{FileClass, Issue};
 use crate::syscall::at_home::{Wait, at_home};
 use migration::sys::ptrace::{RESTART_ALWAYS, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER};
 
-/// What the kernel returns to itself for such a call.
+/// Returns the kernel restart code (`ERESTART*`) for a call that a signal kept from being executed.
 ///
-/// A new call is made behind the handler. One that was under way before a move ends by the signal, as far as its
-/// program wants it so; but a call that never waits, of a regular file too, must not be seen to fail with EINTR.
+/// A new call is always restarted after the handler. A call that was in progress before a migration is interrupted by
+/// the signal under the usual `SA_RESTART` rules. A call that never blocks, including I/O on a regular file, must not
+/// fail with EINTR.
 pub(super) fn interrupted_before(nr: u32, issue: Issue, file: impl Fn() -> FileClass) -> i64 {
     match (issue, at_home(nr).map_or(Wait::Never, |call| call.wait)) {
         (Issue::First, _) | (_, Wait::Never) => RESTART_ALWAYS,
@@ -22,7 +23,7 @@ mod tests {
     use super::*;
 
     fn check(nr: i64, issue: Issue, file: FileClass, expect: i64) {
-        let nr = u32::try_from(nr).expect("a number");
+        let nr = u32::try_from(nr).expect("the system call number should fit in a u32");
         assert_eq!(interrupted_before(nr, issue, || file), expect, "call {nr}, {issue:?}, {file:?}");
     }
 

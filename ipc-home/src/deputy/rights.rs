@@ -1,8 +1,8 @@
-//! Descriptors that a call hands on in its control messages (unix(7), SCM_RIGHTS).
+//! Finds the descriptors that a call passes in its control messages (unix(7), SCM_RIGHTS).
 
 use crate::syscall::marshal::Placed;
 
-/// Those of a call that is about to be made, with its image at this address.
+/// Returns the descriptors that a call is about to pass. Its buffers are placed at address `slot`.
 pub(super) fn sent(nr: u32, placed: &Placed, slot: u64) -> Vec<u32> {
     let headers = match i64::from(nr) {
         libc::SYS_sendmsg => 1,
@@ -27,7 +27,7 @@ impl<'a> Image<'a> {
         self.bytes.get(start..start.checked_add(usize::try_from(length).ok()?)?)
     }
 
-    /// The control messages of a `struct msghdr`.
+    /// Returns the control messages of the `struct msghdr` at address `header`.
     fn control_of(&self, header: u64) -> Option<&'a [u8]> {
         let word = |at| Some(u64::from_le_bytes(self.part(header + at, 8)?.try_into().ok()?));
         let (address, length) = (word(CONTROL)?, word(CONTROL_LENGTH)?);
@@ -35,7 +35,7 @@ impl<'a> Image<'a> {
     }
 }
 
-/// The descriptors in a chain of `struct cmsghdr`.
+/// Returns the SCM_RIGHTS descriptors in a sequence of `struct cmsghdr`.
 fn rights(mut control: &[u8]) -> Vec<u32> {
     let mut found = Vec::new();
     while let Some((header, _)) = control.split_first_chunk::<HEADER_BYTES>() {
@@ -51,12 +51,12 @@ fn rights(mut control: &[u8]) -> Vec<u32> {
     found
 }
 
-/// Of `struct mmsghdr`.
+/// Size of `struct mmsghdr`.
 const STRIDE: u64 = 64;
-/// In `struct msghdr`.
+/// Offsets of `msg_control` and `msg_controllen` in `struct msghdr`.
 const CONTROL: u64 = 32;
 const CONTROL_LENGTH: u64 = 40;
-/// Of `struct cmsghdr`.
+/// Size of `struct cmsghdr`.
 const HEADER_BYTES: usize = 16;
 
 #[cfg(test)]

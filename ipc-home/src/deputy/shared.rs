@@ -1,8 +1,8 @@
-//! Memory that processes of the family share, as home keeps it. While they are away nobody sees it here, where only deputies have it
-//! mapped, and its content comes back into the very same memory.
+//! Home's side of a family's shared memory. While the family is away, only its deputies have the memory mapped at home,
+//! so no process sees the stale content. When the family returns, the content is written back to the same objects.
 //!
-//! Some of it is a file, too. Calls of the family on such a file bring it home, and whoever else opens one by its name waits until
-//! it is there, within the limits that [`openers`] sets.
+//! Some objects are also files. A call of the family on such a file brings it home, and any other process that opens
+//! one by name is blocked until the family is back, within the limits that [`openers`] sets.
 //!
 //! The warden is root and does not trust the guest. It opens memory for writing only if the kernel lets a process of the family
 //! write it through a mapping; otherwise it keeps the content at home and discards the copy that comes back.
@@ -30,50 +30,51 @@ use crate::guest::Terms;
 use crate::protocol::SharedPart;
 use openers::Openers;
 
-/// All of it, by its number.
+/// All shared memory objects of a family, by ID.
 #[derive(Debug, Default)]
 pub struct SharedMemory {
     memories: HashMap<u64, Memory>,
-    /// For those with a name.
+    /// Blocks processes that open the named objects.
     openers: Option<Openers>,
-    /// It takes the kernel 0.1 ms for a mebibyte.
+    /// Background thread that frees the content at home, which takes about 0.1 ms per MiB.
     freeing: Option<JoinHandle<()>>,
-    /// What was kept when the guest last gave some back, by [`SharedMemory::weight`].
+    /// The [`SharedMemory::weight`] after the guest last released objects.
     kept: u64,
 }
 
 #[derive(Debug)]
 struct Memory {
     file: File,
-    /// The family may write it. Only then is `file` open for writing.
+    /// Whether the family may write the object. Only then is `file` open for writing.
     is_writable: bool,
-    /// Its size need not be whole pages.
+    /// Size in bytes, which need not be a multiple of the page size.
     bytes: u64,
-    /// It can be open as a file, too.
+    /// Whether a program can also have the object open as a file.
     is_file: bool,
-    /// Processes that open it wait.
+    /// Whether processes that open the object are blocked.
     is_guarded: bool,
-    /// What was in it when it was first mapped away from home. That answer may come late, or never, so each has it.
+    /// The content when the object was first mapped on a guest. Every `mmap` reply includes it, because the first reply
+    /// may be delayed or lost.
     first_content: BTreeMap<u64, Vec<u8>>,
 }
 
 impl SharedMemory {
-    /// Whether there is some.
+    /// Returns whether the family has any shared memory.
     #[must_use]
     pub fn is_there(&self) -> bool {
         !self.memories.is_empty()
     }
 
-    /// Whether some of it can be open as a file.
+    /// Returns whether any object can also be open as a file.
     #[must_use]
     pub fn has_files(&self) -> bool {
         self.memories.values().any(|memory| memory.is_file)
     }
 
-    /// Takes hold of what a process has mapped that stands still. [`SharedMemory::protect_all`] must follow.
+    /// Opens the shared memory that a frozen process has mapped. Call [`SharedMemory::protect_all`] afterwards.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if an object cannot be opened or the mappings have changed.
     pub fn keep(&mut self, pid: u32, layout: &Layout) -> io::Result<()> {
         let is_shared = |vma: &&Vma| matches!(vma.backing, Backing::Shared { .. });
         let mut vmas = layout.vmas.iter().filter(is_shared).peekable();
@@ -85,7 +86,7 @@ impl SharedMemory {
             }
             let map = maps.binary_search_by_key(&vma.start, |map| map.start).ok().map(|at| &maps[at]);
             let map = map.filter(|map| shared::at_home(pid, map) == Some(memory));
-            let map = map.ok_or_else(|| io::Error::other("its shared memory has just changed; try again"))?;
+            let map = map.ok_or_else(|| io::Error::other("its shared memory mappings changed during the move; try again"))?;
             self.hold(memory, pid, map, writes && procfs::may_write_through(pid, map)?)?;
         }
         Ok(())
@@ -95,7 +96,8 @@ impl SharedMemory {
         self.memories.get(&number).is_some_and(|memory| memory.is_writable || !to_write)
     }
 
-    /// Opens the memory of a mapping, or reopens it for writing. `is_writable` must be the kernel's answer for this mapping.
+    /// Opens the object behind a mapping, or reopens it for writing. `is_writable` must be what the kernel permits for
+    /// this mapping.
     fn hold(&mut self, number: u64, pid: u32, map: &MapLine, is_writable: bool) -> io::Result<()> {
         if self.holds(number, is_writable) {
             return Ok(());
@@ -112,7 +114,8 @@ impl SharedMemory {
         Ok(())
     }
 
-    /// Classifies the mapping that a deputy has made for its body. Only a guest that fills memory once is sent its content again.
+    /// Classifies the mapping that a deputy has made for its body. The initial content is resent only to guests that
+    /// apply it at most once.
     pub(super) fn mapped(
         &mut self,
         Mapping { family, pid, address, is_confined }: Mapping<'_>,
@@ -155,7 +158,7 @@ impl SharedMemory {
                 Ok(Mapped::Shared(part))
             }
             _ => {
-                // What nobody can write need not be shared: its pages are fetched when they are touched.
+                // An object that no process can write is treated as a file, whose pages are fetched on demand.
                 let is_read_only = !writes && leases.contains(identity(&file.metadata()?));
                 self.memories.remove(&memory);
                 Ok(if is_read_only { Mapped::File } else { Mapped::AtHome })
@@ -168,21 +171,21 @@ impl SharedMemory {
         files.map(|memory| Ok(identity(&memory.file.metadata()?))).collect()
     }
 
-    /// Whether this descriptor refers to some of it.
+    /// Returns whether this descriptor refers to one of the objects.
     pub(super) fn is_open_as(&self, pid: u32, fd: u64) -> bool {
         let file = fs::metadata(format!("/proc/{pid}/fd/{fd}")).ok();
         file.and_then(|file| shared::of_file(&file)).is_some_and(|number| self.memories.contains_key(&number))
     }
 
-    /// Whether a process has some of it open as a file.
+    /// Returns whether a process has one of the objects open as a file.
     #[must_use]
     pub fn is_open_in(&self, pid: u32) -> bool {
         let numbers = self.memories.iter().filter(|(_, memory)| memory.is_file).map(|(number, _)| *number);
         sharers::has_open(pid, &numbers.collect())
     }
 
-    /// Gives back what it takes here, which is elsewhere or of no use. What others can find keeps its content, which must not
-    /// get lost with the guest.
+    /// Frees the content at home, which is stale while the family is away. Objects that other processes can find keep
+    /// their content, so that it is not lost if the guest fails.
     pub fn free(&mut self) {
         let files: io::Result<Vec<File>> = self
             .memories
@@ -198,18 +201,19 @@ impl SharedMemory {
                 let free = move || files.iter().for_each(|file| drop(shared::free(file, ALL)));
                 self.freeing = thread::Builder::new().name("shared".to_owned()).spawn(free).ok();
             }
-            Err(error) => tracing::warn!(%error, "shared memory stays at home, too"),
+            Err(error) => tracing::warn!(%error, "cannot free the shared memory at home; it stays allocated"),
         }
     }
 
-    /// The file that takes the content of one that comes home; without these parts, or empty at first. `None` if the family may
-    /// only read it: what the guest sends is discarded then.
+    /// Returns the file that receives the content of a returning object, after freeing the `discarded` ranges, or
+    /// everything if `is_fresh`. Returns `None` if the family may only read the object; the data from the guest is then
+    /// dropped.
     ///
     /// # Errors
-    /// The kernel's, or that home does not know it.
+    /// Fails if home does not know the object or a system call fails.
     pub fn place(&mut self, number: u64, is_fresh: bool, gone: &[Range<u64>]) -> io::Result<Option<File>> {
         self.settle();
-        let unknown = || io::Error::other("shared memory that home does not have");
+        let unknown = || io::Error::other("the guest sent a shared memory object that home does not know");
         let Memory { file, is_writable: true, .. } = self.memories.get(&number).ok_or_else(unknown)? else {
             return Ok(None);
         };
@@ -220,19 +224,19 @@ impl SharedMemory {
         file.try_clone().map(Some)
     }
 
-    /// All of it is home: what is behind its end was never there.
+    /// Truncates the restored objects to their original sizes, which whole-page writes may have exceeded.
     pub fn trim(&mut self) {
         for Memory { file, bytes, .. } in self.memories.values().filter(|memory| memory.is_writable) {
             if file.metadata().is_ok_and(|file| file.len() != *bytes)
                 && let Err(error) = file.set_len(*bytes)
             {
-                tracing::warn!(%error, "shared memory is a little larger than it was");
+                tracing::warn!(%error, "cannot truncate shared memory to its original size");
             }
         }
     }
 
     fn settle(&mut self) {
-        // Nothing may come home into what is being freed.
+        // Content must not be restored into an object that is still being freed.
         self.freeing.take().map(JoinHandle::join);
     }
 }

@@ -16,25 +16,26 @@ use super::state::{Effect, Shadow, Thread};
 use super::work::Call;
 use crate::protocol::{FileClass, ToBody};
 
-/// What becomes of a signal that reached a deputy.
+/// How a signal that reached a deputy is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Delivery {
-    /// The body has a handler: it was told.
+    /// The signal was forwarded to the body.
     Forwarded,
-    /// Home's kernel does the rest (default action, ignored: 0).
+    /// Home's kernel applies the default action of this signal; 0 suppresses the signal.
     Kernel(i32),
 }
 
 impl Deputy {
-    /// A signal is about to be delivered to a shadow thread.
+    /// Handles a signal-delivery-stop of a shadow thread.
     pub(super) fn on_signal(&mut self, thread: &mut Thread, task: &Stopped, signal: i32) -> Delivery {
         let action = self.processes.get(&thread.pid).and_then(|home| home.actions.get(&signal));
         let caught = action.is_some_and(|action| action.handler > IGNORE);
-        // The trap behind each call takes SIG_IGN away from SIGTRAP in this kernel.
+        // The trap after each call resets an ignored SIGTRAP to its default action, so emulate SIG_IGN here.
         if signal == libc::SIGTRAP && action.is_some_and(|action| action.handler == IGNORE) {
             return Delivery::Kernel(0);
         }
-        // A core of the deputy would have none of the program's memory: the body takes the signal, and comes home with it.
+        // A core dump of the deputy would lack the program's memory. Forward the signal, so that the body comes home
+        // with it pending.
         let is_default = action.is_none_or(|action| action.handler == 0);
         let dumps_core = || {
             is_default
@@ -43,7 +44,7 @@ impl Deputy {
                 && leaves_core(thread.pid, signal)
         };
         if !caught && !dumps_core() {
-            // A child may have been born with the stand-in for a handler that its parent has just given up.
+            // A child may have inherited the placeholder for a handler that its parent has just removed.
             return Delivery::Kernel(if is_in(IGNORED_BY_DEFAULT, signal) { 0 } else { signal });
         }
         let Ok(info) = task.signal_info() else { return Delivery::Kernel(signal) };
@@ -51,7 +52,7 @@ impl Deputy {
         Delivery::Forwarded
     }
 
-    /// Tells the body of a signal, and keeps it until the body has heard of it.
+    /// Sends a signal to the body, and keeps it until the body acknowledges it.
     pub(super) fn forward_signal(&mut self, thread: &mut Thread, tid: u32, info: Vec<u8>) {
         thread.signals += 1;
         let number = thread.signals;
@@ -60,7 +61,7 @@ impl Deputy {
         self.effects.push_back(Effect::Send { tid, message, tail: Bytes::new() });
     }
 
-    /// A body thread is there (again): it is told of every signal that it may not have heard of.
+    /// Resends the job control state and all unacknowledged signals to a body thread that has connected or reconnected.
     pub fn tell_again(&mut self, tid: u32) {
         let Some(thread) = self.threads.get(&tid) else { return };
         if thread.job_stopped {
@@ -72,10 +73,11 @@ impl Deputy {
         }
     }
 
-    /// Whether the signals that a family brings home can be queued there: it would end for one that cannot.
+    /// Checks that home can queue the signals that a returning family brings. The family would be killed if one could
+    /// not be queued.
     ///
     /// # Errors
-    /// The reason, for users.
+    /// Returns the reason as a message for the user.
     pub fn check_room_for_signals(&self, family: &FamilyImage) -> Result<(), String> {
         let unheard = self.threads.values().flat_map(|thread| &thread.unheard).map(|(_, info)| info);
         let captured = family.processes.iter().flat_map(|process| {
@@ -83,7 +85,7 @@ impl Deputy {
         });
         let all = captured.chain(unheard).chain(self.held.values().flatten());
         let count = all.filter(|info| real_time([*info]) != 0).count();
-        // The limit is a user's. A process that is gone needs no room.
+        // The limit is per user. A process that has exited needs no space.
         if count > 0 && self.pids().any(|pid| have_room(pid, count).is_ok_and(|has_room| !has_room)) {
             return Err(
                 "its queue of signals is nearly full (ulimit -i); try again when it has handled them"
@@ -93,10 +95,10 @@ impl Deputy {
         Ok(())
     }
 
-    /// Adds the signals that no body has heard of, and those that were held since the recall, to the threads that they
-    /// were for.
+    /// Adds the unacknowledged signals, and those held since the recall, to the pending signals in the image.
     pub fn hand_over_signals(&mut self, image: &mut ProcessImage) {
-        // By these a guest warden mirrors job control, which is home's kernel's. A body cannot see who has sent them.
+        // Drop the SIGSTOP and SIGCONT with which a guest warden mirrors home's job control. Their sender is 0, because
+        // a body cannot see the warden.
         let is_mirrored = |info: SigInfo| {
             matches!(
                 (info.signo(), info.code(), info.sender()),
@@ -111,7 +113,7 @@ impl Deputy {
                 self.threads.get_mut(&thread.tid).into_iter().flat_map(|shadow| shadow.unheard.drain(..));
             for info in unheard.map(|(_, info)| info).chain(self.held.remove(&thread.tid).unwrap_or_default())
             {
-                // In the queue that a guest would have chosen.
+                // Use the same queue that a guest would have chosen.
                 let is_for_process = SigInfo::of(&info).is_some_and(|info| info.is_for_process());
                 if is_alone && is_for_process { &mut image.pending } else { &mut thread.pending }.push(info);
             }
@@ -136,8 +138,8 @@ impl Deputy {
         action.is_some_and(|action| action.handler == IGNORE)
     }
 
-    /// A signal that home's kernel ignores does not interrupt a call natively. A traced thread is interrupted all the
-    /// same; calls that the kernel then ends with EINTR are made to go on.
+    /// Hides an ignored signal from a call. Natively such a signal interrupts nothing, but it does interrupt a traced
+    /// thread, so a call that returned EINTR is restarted.
     pub(super) fn hide_from(&self, task: &Stopped, signal: i32, call: &Call, pid: u32) {
         let action = self.processes.get(&pid).and_then(|home| home.actions.get(&signal));
         let ignored =
@@ -147,13 +149,13 @@ impl Deputy {
         if ignored && leaked && registers.rip != self.foothold.code() {
             let again =
                 Registers { rax: RESTART_WITHOUT_HANDLER.cast_unsigned(), ..call.with_rest(registers) };
-            // A thread that is gone is reported.
+            // If the thread has died, its exit is reported separately.
             let _ = task.set_registers(&again);
         }
     }
 
-    /// Job control stops the process: every thread listens for SIGCONT, parked ones too, since a group-stop is
-    /// complete, and reported to the parent, only when all take part.
+    /// Handles a job control stop with PTRACE_LISTEN. Parked threads must join it too, because a group-stop is
+    /// complete, and reported to the parent, only when all threads have stopped.
     pub(super) fn listen(&mut self, thread: &mut Thread, task: Stopped, call: Option<Call>) -> Shadow {
         self.stopped_by_job_control(thread, task.tid());
         task.resume(Resume::Listen, 0).map_or(Shadow::Lost, |task| match call {
@@ -168,7 +170,7 @@ impl Deputy {
         }
         self.effects.push_back(Effect::Send { tid, message: ToBody::Stop, tail: Bytes::new() });
         if self.recalled {
-            // They must stay where they are; the stop is complete when they are let go.
+            // During a recall the threads must stay parked. The group-stop completes when they are detached.
             return;
         }
         let parked: Vec<u32> = self
@@ -182,7 +184,7 @@ impl Deputy {
         }
     }
 
-    /// Ends a call that was under way at a move, since a handler is about to run at the guest.
+    /// Aborts a call that was in progress during a migration, because a signal handler is about to run on the guest.
     pub(super) fn settle(&mut self, tid: u32, seq: u64) {
         let Some(mut thread) = self.threads.remove(&tid) else { return };
         match (&thread.state, thread.replies.to(seq)) {
@@ -201,14 +203,14 @@ impl Deputy {
         self.threads.insert(tid, thread);
     }
 
-    /// The call ends with what its registers say now: it has returned, or was interrupted by a signal or by the
-    /// family's return home.
+    /// Completes a call with the result in the thread's registers. The call has returned, or was interrupted by a
+    /// signal or a recall.
     pub(super) fn interrupted(&mut self, thread: &mut Thread, task: Stopped, call: Call) -> Shadow {
         let Ok(registers) = task.registers() else { return Shadow::Lost };
         self.concluded(thread, task, call, &registers)
     }
 
-    /// The same, where the registers are known.
+    /// Like `complete_call`, with the registers already read.
     pub(super) fn concluded(
         &mut self,
         thread: &mut Thread,
@@ -230,7 +232,7 @@ impl Deputy {
     }
 }
 
-/// Whether the default action of a signal writes a core file of this process.
+/// Returns whether the default action of a signal would dump core for this process.
 fn leaves_core(pid: u32, signal: i32) -> bool {
     let soft_limit = || {
         let limits = procfs::text(format!("/proc/{pid}/limits")).ok()?;

@@ -1,33 +1,32 @@
-//! The call buffers of one process, by number: given out to its shadow threads and used again after them.
+//! Allocates the slots (numbered call buffers) of one process to its shadow threads, and reuses them when threads exit.
 //!
-//! A server that makes a thread for each connection would otherwise run out of numbers, and leave memory behind with
-//! every one of them.
+//! Without reuse, a server that creates a thread per connection would run out of slots and leak a buffer per thread.
 
 use std::collections::BTreeSet;
 
 use migration::process::foothold::SLOTS_MAX;
 
-/// Which numbers are in use.
+/// The slot allocator of one process.
 #[derive(Debug)]
 pub(super) struct Slots {
-    /// The lowest one that was never given out.
+    /// The lowest slot that has never been allocated.
     next: u32,
-    /// Those below it that nobody uses.
+    /// The free slots below `next`.
     free: BTreeSet<u32>,
 }
 
 impl Slots {
-    /// The first `count` are in use.
+    /// Creates an allocator in which the first `count` slots are in use.
     pub(super) fn given(count: u32) -> Slots {
         Slots { next: count, free: BTreeSet::new() }
     }
 
-    /// Of the child of a fork, whose one thread goes on with its parent's number.
+    /// Returns the allocator for a forked child, whose only thread keeps the slot `own` of its parent thread.
     pub(super) fn after_fork(&self, own: u32) -> Slots {
         Slots { next: self.next, free: (0..self.next).filter(|&slot| slot != own).collect() }
     }
 
-    /// The lowest one that is not in use: its buffer may be in memory already.
+    /// Allocates the lowest free slot, whose buffer is the most likely to be mapped already.
     pub(super) fn take(&mut self) -> Option<u32> {
         self.free.pop_first().or_else(|| {
             let slot = self.next;
@@ -38,12 +37,12 @@ impl Slots {
         })
     }
 
-    /// Its thread has ended.
+    /// Frees the slot of a thread that has exited.
     pub(super) fn give_back(&mut self, slot: u32) {
         self.free.insert(slot);
     }
 
-    /// One more thread would have no buffer.
+    /// Returns whether no slot is left for another thread.
     pub(super) fn are_all_in_use(&self) -> bool {
         self.next >= SLOTS_MAX && self.free.is_empty()
     }

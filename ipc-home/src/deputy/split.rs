@@ -8,12 +8,12 @@ use migration::procfs;
 use super::Deputy;
 
 impl Deputy {
-    /// Sets whether the fork rule applies to the calls that follow.
+    /// Sets whether a fork that starts a pool of workers brings the family home.
     pub fn split_at_forks(&mut self, splits: bool) {
         self.splits_at_forks = splits;
     }
 
-    /// Whether a process that has just called `exec` stays at home, if the family splits.
+    /// Returns whether a process that has just called `exec` stays at home when the family splits.
     #[must_use]
     pub fn keeps_new_program(&self, pid: u32) -> bool {
         let exec = Exec {
@@ -24,7 +24,7 @@ impl Deputy {
         exec.stays_at_home()
     }
 
-    /// Whether the family has to come home before this process calls `clone` with these flags.
+    /// Returns whether the family must come home before this process calls `clone` with these flags.
     pub(super) fn forks_at_home(&self, pid: u32, flags: u64) -> bool {
         let is_vforked = |child: &u32| self.processes.get(child).is_some_and(|home| home.borrows_memory);
         let workers = || {
@@ -38,13 +38,13 @@ impl Deputy {
     }
 }
 
-/// A process right after `exec`.
+/// The properties of a process right after `exec` that decide whether it stays at home.
 #[derive(Clone, Copy, Debug)]
 struct Exec {
     is_confined: bool,
-    /// Its family has another living process.
+    /// The family has another live process.
     has_relatives: bool,
-    /// It has inherited a descriptor of memory whose content is at the guest.
+    /// The process has inherited a descriptor of shared memory whose content is on the guest.
     has_shared_memory_open: bool,
 }
 
@@ -54,7 +54,8 @@ impl Exec {
     }
 }
 
-/// Whether a `clone` would give its caller more than [`WORKERS_MAX`] workers, of which it has `workers` now.
+/// Returns whether a `clone` would give its caller more than [`WORKERS_MAX`] workers. `workers` returns the current
+/// count.
 fn starts_pool(flags: u64, workers: impl FnOnce() -> usize) -> bool {
     // A thread is no child, a child of `vfork` is about to exec, and `CLONE_PARENT` makes a sibling.
     let others = libc::CLONE_THREAD | libc::CLONE_VFORK | libc::CLONE_PARENT;

@@ -1,4 +1,4 @@
-//! The plain data of deputies: where each shadow thread stands, what it has to do, what there is to tell.
+//! The data types of deputies: the state and work queue of each shadow thread, and the outputs for the warden.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
@@ -17,47 +17,47 @@ use crate::protocol::ToBody;
 use crate::replies::Replies;
 use crate::ways::protocol::Descriptor;
 
-/// A process of the family, as home keeps it.
+/// Home's state for one process of the family.
 #[derive(Debug)]
 pub struct Home {
     /// `/proc/PID/mem`.
     pub memory: File,
-    /// The program's own signal actions, by number; those that are missing are the default.
+    /// The program's signal actions by signal number. Missing signals have the default action.
     pub actions: BTreeMap<i32, SignalAction>,
-    /// Call buffers of its shadow threads.
+    /// Call buffers of the process's shadow threads.
     pub(super) slots: Slots,
-    /// Pages of the program that the deputy has, too.
+    /// Pages that the deputy has mapped at the program's own addresses for anchored buffers.
     pub anchored: BTreeSet<u64>,
-    /// Memory that its body has taken along.
+    /// Memory that has migrated with the body and is still to be freed here.
     pub(super) freeing: Freeing,
-    /// Its body is a child of `vfork` without a program of its own, which cannot come home.
+    /// The body is a `vfork` child that has not called exec yet, so it cannot come home.
     pub(super) borrows_memory: bool,
 }
 
-/// Where a shadow thread stands.
+/// The state of a shadow thread.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "a box would cost every forwarded call an allocation")]
 pub enum Shadow {
-    /// Stopped at homing's code, ready for work.
+    /// In a ptrace stop at homing's injected code, ready for work.
     Parked(Stopped),
-    /// In pause(2): it hears signals.
+    /// Sleeping in pause(2), where it can receive signals.
     Dozing(Running),
     /// Executing a call.
     Calling(Running, Call),
-    /// On its way into exit(2): a stop that was asked for before must not keep it.
+    /// Executing exit(2). A stop that was requested earlier must not hold it up.
     Ending(Running),
-    /// Gone, or about to be: its end will be reported.
+    /// Dead, dying or unresponsive. Its next event is reported separately.
     Lost,
 }
 
 impl Shadow {
-    /// For logs, which must not show what a call carries.
+    /// Returns a name for logs. It omits the call's data, which must not be logged.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Shadow::Parked(_) => "parked",
-            Shadow::Dozing(_) => "dozing",
+            Shadow::Dozing(_) => "idle",
             Shadow::Calling(_, call) => crate::syscall::name(call.nr),
-            Shadow::Ending(_) => "ending",
+            Shadow::Ending(_) => "exiting",
             Shadow::Lost => "lost",
         }
     }
@@ -67,48 +67,48 @@ impl Shadow {
 #[derive(Debug)]
 pub(super) struct Thread {
     pub(super) pid: u32,
-    /// The number of its call buffer; mapped on its first use.
+    /// Index of the thread's call buffer, which is mapped on first use.
     pub(super) slot: u32,
     pub(super) slot_mapped: bool,
     /// The body thread's signal mask.
     pub(super) mask: u64,
     pub(super) state: Shadow,
-    /// Registers that no call changes, such as the segments; read before the first one.
+    /// Cached registers that no call changes, such as the segment registers. Read before the first call.
     base: Option<Registers>,
     pub(super) queue: VecDeque<Work>,
-    /// The mappings of a body, with its pid, for the next call that ends.
+    /// PID and mapping list of a body, sent by the guest for the next call that completes.
     pub(super) mappings: Option<(u32, Bytes)>,
-    /// For a body thread that asks again.
+    /// The last reply, for a body thread that resends its call.
     pub(super) replies: Replies<(ToBody, Bytes)>,
-    /// It has made no call since the freeze: the restart block of the call that it was in is still there.
+    /// The thread has made no call since the freeze, so the restart block of the interrupted call is still valid.
     pub(super) keeps_block: bool,
     /// The deadline of the call that the last freeze or recall has interrupted, until the next call.
     pub(super) deadline: Option<Deadline>,
-    /// Its body was killed, and it is to end by the same signal.
+    /// The body was killed by a signal, and the deputy is being killed by the same one.
     pub(super) is_dying: bool,
-    /// Signals forwarded so far: the number of the last one.
+    /// Number of signals forwarded so far, which is also the sequence number of the last one.
     pub(super) signals: u64,
-    /// Those that the body may not have heard of yet.
+    /// Forwarded signals that the body has not acknowledged yet.
     pub(super) unheard: VecDeque<(u64, Vec<u8>)>,
-    /// It dozes and was interrupted because it has work.
+    /// The idle thread has been interrupted because it has work.
     pub(super) roused: bool,
-    /// Its call was interrupted because a signal at the guest ends it.
+    /// The thread has been interrupted in order to abort its call.
     pub(super) settling: bool,
-    /// Stopped by job control, and the body told so.
+    /// The thread is stopped by job control, and the body has been notified.
     pub(super) job_stopped: bool,
     pub(super) parked_at: Instant,
 }
 
-/// What there is to tell the body, or to do for the warden.
+/// An output of the deputy: a message for the body or an event for the warden.
 #[derive(Debug)]
 pub enum Effect {
-    /// To the body thread of the same id.
+    /// Send a message to the body thread with the same TID.
     Send {
         /// The body thread.
         tid: u32,
         /// The message.
         message: ToBody,
-        /// The frame's tail.
+        /// Raw payload that follows the message in the frame.
         tail: Bytes,
     },
     /// A process has mapped a file.
@@ -116,12 +116,12 @@ pub enum Effect {
         /// The process.
         pid: u32,
     },
-    /// A process waits before a fork until the warden has brought the family home.
+    /// A process is blocked before a fork until the warden has brought the family home.
     Fork {
         /// The process.
         pid: u32,
     },
-    /// This thread has opened a file, and is about to hear of it.
+    /// This thread has opened a file. The reply to its call follows.
     Opened(u32, Descriptor),
     /// A thread has a new program image; nothing of it has run yet.
     Exec {
@@ -130,14 +130,14 @@ pub enum Effect {
         /// The thread.
         task: Stopped,
     },
-    /// A thread of the family has ended at home; what was for it goes nowhere.
+    /// A thread of the family has exited at home. Messages for it are dropped.
     Silent {
-        /// The thread that has ended.
+        /// The thread that has exited.
         tid: u32,
     },
-    /// A process of the family has ended at home.
+    /// A process of the family has exited at home.
     Gone {
-        /// The process that has ended.
+        /// The process that has exited.
         pid: u32,
     },
 }
@@ -166,33 +166,33 @@ impl Thread {
         }
     }
 
-    /// Puts work behind what there is. A program can change its signal actions faster than home takes note of it, and a
-    /// guest can say anything.
+    /// Appends work to the queue. Updates are coalesced and the queue is bounded, because a program can change its
+    /// signal actions faster than home applies them, and the guest is not trusted.
     pub(super) fn add(&mut self, work: Work) {
         let behind_calls = self.queue.iter().rposition(Work::is_call).map_or(0, |at| at + 1);
         let replaced = (behind_calls..self.queue.len()).find(|at| self.queue[*at].is_replaced_by(&work));
         match replaced {
             Some(at) => self.queue[at] = work,
             None if self.queue.len() < WORK_MAX => self.queue.push_back(work),
-            None => tracing::warn!(work = work.name(), "more than a thread can have to do"),
+            None => tracing::warn!(work = work.name(), "a shadow thread's work queue is full; dropping the work item"),
         }
     }
 
-    /// Whether the body has heard of enough signals to be told of more: the others wait in home's kernel, which joins those
-    /// that are alike.
+    /// Returns whether few enough signals are unacknowledged to forward more. Otherwise they stay pending in home's
+    /// kernel, which merges identical ones.
     pub(super) fn hears(&self) -> bool {
         self.unheard.len() < UNHEARD_MAX
     }
 
     pub(super) fn park(&mut self, task: Stopped) -> Shadow {
         self.parked_at = Instant::now();
-        // A stop that was asked for may still come, in whatever the thread does next; there it is passed over. Were it
-        // waited for, nobody would ever ask again.
+        // A requested stop may still arrive during the thread's next work, where it is ignored. Keeping the flag set
+        // would prevent the thread from ever being interrupted again.
         self.roused = false;
         Shadow::Parked(task)
     }
 
-    /// What a call leaves of the registers; to ask the kernel each time would be one more ptrace call for each.
+    /// Returns the registers that calls do not change. They are cached to save one ptrace call per forwarded call.
     pub(super) fn base(&mut self, task: &Stopped) -> Result<Registers, TraceError> {
         if let Some(base) = self.base {
             return Ok(base);
@@ -202,7 +202,7 @@ impl Thread {
         Ok(base)
     }
 
-    /// The numbers of the calls that wait for their turn.
+    /// Returns the sequence numbers of the queued calls.
     pub(super) fn queued(&self) -> Vec<u64> {
         self.queue
             .iter()
@@ -213,20 +213,21 @@ impl Thread {
             .collect()
     }
 
-    /// A later call has come, so nobody waits for the one under way: the guest's `Interrupt` was lost in a move.
+    /// Aborts the call in progress because a later call has arrived, which means that the guest's `Interrupt` was lost
+    /// in a migration.
     pub(super) fn give_up_call(&mut self) {
         if let (Shadow::Calling(task, _), false) = (&self.state, self.settling) {
             self.settling = task.interrupt().is_ok();
         }
     }
 
-    /// Whether the call of this number is being executed, or will be.
+    /// Returns whether the call with this sequence number is executing or queued.
     pub(super) fn is_at(&self, seq: u64) -> bool {
         matches!(&self.state, Shadow::Calling(_, call) if call.seq == seq)
             || self.queue.iter().any(|work| work.call().is_some_and(|(queued, ..)| queued == seq))
     }
 
-    /// Job control lets the process go on.
+    /// Records that the process is no longer stopped by job control, and notifies the body.
     pub(super) fn continued(&mut self, effects: &mut VecDeque<Effect>, tid: u32) {
         if std::mem::take(&mut self.job_stopped) {
             effects.push_back(Effect::Send { tid, message: ToBody::Continue, tail: Bytes::new() });
@@ -234,10 +235,11 @@ impl Thread {
     }
 }
 
-/// A call, the mask and all signal actions before it and behind it, and some ends.
+/// Maximum length of a work queue. It has space for a call, all mask and action updates before and after it, and some
+/// exits.
 const WORK_MAX: usize = 256;
 
-/// Signals that a body was told of and may not have heard of yet.
+/// Maximum number of forwarded signals that the body has not acknowledged.
 const UNHEARD_MAX: usize = 1024;
 
 #[cfg(test)]
@@ -257,7 +259,7 @@ mod tests {
         assert!(matches!(thread.queue[0], Work::Mask(9_999)));
         assert!(matches!(&thread.queue[2], Work::Action(12, last) if last.handler == 9_999));
         thread.add(Work::MapFile { seq: 1, args: [0; 6] });
-        // What was so before the call stays so for the call.
+        // An update queued before a call is not replaced by one queued after it.
         thread.add(Work::Mask(1));
         assert_eq!(thread.queue.len(), 5);
         (0..10_000).for_each(|seq| thread.add(Work::MapFile { seq, args: [0; 6] }));

@@ -1,55 +1,56 @@
-//! What a shadow thread does next when the kernel has stopped it: the rules alone, without the thread.
+//! The state transitions of a shadow thread after a ptrace stop, as a pure function.
 //!
-//! | it | a stop that was asked for | job control's | a signal with a handler | another one | the end of its call |
+//! | state | requested stop | job control stop | signal with a handler | other signal | call completed |
 //! |---|---|---|---|---|---|
-//! | dozes | parks if there is work | listens | parks | goes on | |
-//! | is in a call | goes on, or ends it if that is wanted | listens | ends the call | goes on | ends it |
+//! | idle | parks if there is work | listens | parks | resumes | |
+//! | in a call | resumes, or aborts the call if requested | listens | ends the call | resumes | ends the call |
 
 use migration::sys::wait::Event;
 
-/// Where a thread was when it stopped.
+/// The state that a thread was in when it stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// At hand for work; what is reported then is of no interest.
+    /// Parked and ready for work. Events other than exec are ignored.
     Parked,
-    /// Waiting for signals.
+    /// Idle, waiting for signals.
     Dozing {
-        /// There is something for it to do.
+        /// The thread has queued work.
         has_work: bool,
     },
-    /// In a call of its body.
+    /// Executing a call for its body.
     Calling {
-        /// A handler is about to run in the body, so the call is to end.
+        /// The call must be aborted, because a signal handler is about to run in the body.
         is_settling: bool,
     },
-    /// On its way to its end.
+    /// Executing exit(2).
     Ending,
-    /// It did not answer in time, and is back.
+    /// The thread had not responded in time and has now stopped.
     Lost,
 }
 
-/// Why it has stopped.
+/// The reason for a ptrace stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Seen {
-    /// Somebody has asked for it, or job control lets the process go on.
+    /// The stop was requested with PTRACE_INTERRUPT, or the process was continued by job control.
     Stop,
-    /// Job control keeps the process.
+    /// Job control has stopped the process.
     JobStop,
     /// A signal is about to be delivered.
     Signal {
         /// The program has a handler for it, which runs in the body.
         is_caught: bool,
     },
-    /// The kernel has done the call, and the instruction behind it was reached.
+    /// The call has completed and the thread has reached the trap after it.
     CallEnd,
-    /// The process has a new program.
+    /// The process has called exec.
     Exec,
-    /// Something that changes nothing, such as the birth of another thread.
+    /// An event that needs no action, such as the creation of another thread.
     Other,
 }
 
 impl Seen {
-    /// What an event says by itself; of a signal the program's actions tell the rest.
+    /// Classifies an event. Signals count as uncaught here, because only the program's signal actions can tell
+    /// otherwise.
     pub(super) fn of(event: Event) -> Seen {
         match event {
             Event::Stop(libc::SIGTRAP) => Seen::Stop,
@@ -61,22 +62,22 @@ impl Seen {
     }
 }
 
-/// What it does now.
+/// The action to take after a stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// Nothing: it stays where it is.
+    /// Leave the thread as it is.
     Stay,
-    /// It is at hand for work.
+    /// Park the thread, ready for work.
     Park,
-    /// It waits for signals anew.
+    /// Put the thread back into pause(2).
     Doze,
-    /// It waits for job control to let the process go on, and for nothing else.
+    /// Keep the thread in the group-stop until SIGCONT (PTRACE_LISTEN).
     Listen,
-    /// It goes on, and the kernel does with a signal what it does.
+    /// Resume the thread, and let the kernel deliver any signal normally.
     GoOn,
-    /// Its call ends with what its registers say.
+    /// Complete the call with the result in the registers.
     EndCall,
-    /// The new program follows its family.
+    /// Report the exec, so that the new program can migrate to its family.
     Renew,
 }
 

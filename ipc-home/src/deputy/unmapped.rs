@@ -1,4 +1,5 @@
-//! A deputy unmaps what its body has unmapped. A mapping holds its open file, and with it locks, write access and a lease.
+//! Mirrors a body's `munmap` in the deputy. A mapping keeps its file open, and with it any locks, write access and
+//! lease.
 
 use std::collections::HashSet;
 use std::io;
@@ -26,7 +27,8 @@ impl Deputy {
         range: Range<u64>,
     ) -> Result<Shadow, TraceError> {
         let own = self.foothold.range();
-        // The kernel rounds the length up, but the foothold starts at a page boundary.
+        // The kernel rounds the length up, but that cannot create an overlap because the reserved region is
+        // page-aligned.
         if range.is_empty() || range.start < own.end && own.start < range.end {
             self.answer(thread, task.tid(), seq, -i64::from(libc::EINVAL), FileClass::Other, Bytes::new());
             return Ok(thread.park(task));
@@ -39,7 +41,8 @@ impl Deputy {
         self.run(thread, task, libc::SYS_munmap, [range.start, range.end - range.start, 0, 0, 0, 0], call)
     }
 
-    /// Releases the leases of files that no process of the family has mapped any more. In doubt it keeps them all.
+    /// Releases the leases of files that no process of the family has mapped any more. If that cannot be determined,
+    /// all are kept.
     pub fn release_unmapped_files(&mut self) {
         if let Ok(mapped) = self.mapped_files() {
             self.leases.retain(&mapped);
@@ -47,7 +50,7 @@ impl Deputy {
     }
 
     fn mapped_files(&self) -> io::Result<HashSet<FileId>> {
-        // The guest keeps its copy of shared memory between two mappings.
+        // Keep shared memory objects, because the guest retains its copy even while they are not mapped.
         let mut files = self.shared.files()?;
         for thread in self.threads.values() {
             match &thread.state {
@@ -56,7 +59,7 @@ impl Deputy {
                     let file = Pinned::descriptor(thread.pid, call.first & u64::from(u32::MAX));
                     files.extend(file.and_then(|file| file.metadata()).map(|file| identity(&file)));
                 }
-                // A child that is not known yet may have inherited any mapping.
+                // A child that is still being created may have inherited any mapping.
                 Shadow::Calling(_, call) if call.nr == number(libc::SYS_clone) && !is_thread(call.first) => {
                     return Err(io::ErrorKind::WouldBlock.into());
                 }

@@ -1,4 +1,4 @@
-//! What a shadow thread is asked to do, and the call that it is in.
+//! The work items of a shadow thread, and the call that it is executing.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -13,35 +13,35 @@ use crate::protocol::Issue;
 use crate::syscall::marshal::{Anchor, Placed, Request};
 use crate::syscall::rest;
 
-/// A call under way.
+/// A system call in progress.
 #[derive(Debug)]
 pub struct Call {
-    /// The body thread's number for it.
+    /// Sequence number that the body thread gave the call.
     pub seq: u64,
-    /// The number of the call.
+    /// System call number.
     pub nr: u32,
-    /// Its first argument: mostly the descriptor.
+    /// First argument, usually a descriptor.
     pub first: u64,
-    /// What the kernel may write, if anything.
+    /// The call's buffers in the slot, if it has any.
     pub placed: Option<Placed>,
-    /// What of it lies at the program's own address.
+    /// The buffer that is placed at the program's own address, if any.
     pub anchor: Option<Anchor>,
-    /// How it came to be made.
+    /// Whether the call is new, reissued or resumed.
     pub issue: Issue,
-    /// When it began.
+    /// When the call started.
     pub began: Instant,
-    /// Set once the kernel's own timeout is later than the program's.
+    /// The original deadline, set once a restart has made the kernel's timeout later than the program's.
     pub deadline: Option<Deadline>,
     /// The call was interrupted because of that deadline.
     pub has_expired: bool,
-    /// It maps a file to see what others write.
+    /// The call is an `mmap` with `MAP_SHARED`.
     pub shares_file: bool,
     /// The call removes a shared mapping.
     pub unshares_file: bool,
 }
 
 impl Call {
-    /// A call without buffers that begins now.
+    /// Creates a call without buffers that starts now.
     pub(super) fn plain(seq: u64, nr: u32, first: u64) -> Call {
         let (issue, began) = (Issue::First, Instant::now());
         Call {
@@ -59,7 +59,7 @@ impl Call {
         }
     }
 
-    /// The shadow thread's registers for issuing the call again with what is left of its timeout.
+    /// Returns the registers for restarting the call with its remaining timeout.
     pub(super) fn with_rest(&self, registers: Registers) -> Registers {
         let (nr, mut args) = (self.nr.into(), registers.arguments());
         let (Some(timeout), Some(whole_ms)) = (rest::uncounted(nr), rest::limit_ms(nr, &args)) else {
@@ -71,7 +71,7 @@ impl Call {
     }
 }
 
-/// Something that a shadow thread has to do.
+/// A work item for a shadow thread.
 #[derive(Debug)]
 pub(super) enum Work {
     Call { seq: u64, request: Request, image: Bytes, issue: Issue },
@@ -87,20 +87,20 @@ pub(super) enum Work {
 }
 
 impl Work {
-    /// As [`Shadow::name`].
+    /// Returns a name for logs, like [`ShadowState::name`].
     pub(super) fn name(&self) -> &'static str {
         match self {
             Work::Call { request, .. } | Work::Exec { request, .. } => crate::syscall::name(request.nr),
             Work::MapFile { .. } => "mmap",
             Work::Unmap { .. } => "munmap",
             Work::Birth { .. } => "clone",
-            Work::Mask(_) => "a mask",
-            Work::Action(..) => "an action",
-            Work::ThreadExit(_) | Work::ProcessExit(_) | Work::ProcessKilled(_) => "an end",
+            Work::Mask(_) => "signal mask update",
+            Work::Action(..) => "signal action update",
+            Work::ThreadExit(_) | Work::ProcessExit(_) | Work::ProcessKilled(_) => "exit",
         }
     }
 
-    /// The number of a piece of work that has an answer, the call, its first argument and how it comes to be made.
+    /// For work that needs a reply, returns its sequence number, system call number, first argument and issue kind.
     pub(super) fn call(&self) -> Option<(u64, u32, u64, Issue)> {
         match self {
             Work::Call { seq, request, issue, .. } => Some((*seq, request.nr, request.args[0], *issue)),
@@ -112,7 +112,7 @@ impl Work {
         }
     }
 
-    /// Whether `later` leaves nothing of this to be seen, if no call comes between them.
+    /// Returns whether `later` supersedes this item, provided that no call is queued between them.
     pub(super) fn is_replaced_by(&self, later: &Work) -> bool {
         match (self, later) {
             (Work::Mask(_), Work::Mask(_)) => true,
@@ -121,8 +121,8 @@ impl Work {
         }
     }
 
-    /// Whether it has an answer: such work is sent back when the family is on its way home. The rest has happened to
-    /// the body already.
+    /// Returns whether this item needs a reply. Such items are rejected during a recall; the others mirror changes that
+    /// the body has already made.
     pub(super) fn is_call(&self) -> bool {
         self.call().is_some()
     }

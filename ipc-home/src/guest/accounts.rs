@@ -1,5 +1,5 @@
-//! Processor time. Each kernel counts what was spent under it, so what a program is told is completed with the rest: calls at
-//! home with what was spent at guests, calls here with what was spent before.
+//! CPU time accounting across nodes. Each kernel counts only its own share, so results are corrected: calls executed at
+//! home get the time used on guests added, and local calls the time used on earlier nodes.
 
 use migration::process::tracee::Stopped;
 use migration::procfs;
@@ -15,15 +15,16 @@ use super::{Guest, low_i32, running};
 use crate::syscall::marshal::Memory;
 
 impl BodyProcess {
-    /// What it has spent at guests so far, this one included.
+    /// Returns the CPU time that the process has used on all guests so far, including this one.
     pub(super) fn spent_away(&self) -> Spent {
-        // Of another process the kernel tells the sum exactly, and the parts in ticks.
+        // For another process the kernel gives the total exactly, but the user/system split only in ticks.
         let all = clock::processor_ns(self.outer).map_or(0, |ns| ns.unsigned_abs() / 1000);
         let system = procfs::stat_field(self.outer, STIME).unwrap_or(0) * MICROS_PER_TICK;
         self.account.away + Spent { user: all.saturating_sub(system), system }
     }
 
-    /// The same in ticks, of which neither part ever gets less, and then that of its children: as in a `struct tms`.
+    /// Returns the user and system time used on guests by the process and by its children, as monotonic tick counts in
+    /// `struct tms` order.
     pub(super) fn ticks_away(&self) -> [u64; 4] {
         let Account { away, children, .. } = self.account;
         let mut ticks =
@@ -35,7 +36,7 @@ impl BodyProcess {
 }
 
 impl Guest {
-    /// The account of a process that arrives. A new program goes on with that of the former one.
+    /// Creates the account of an arriving process. After an exec it continues the account of the previous program.
     pub(super) fn open_account(&mut self, image: &ProcessImage) -> Account {
         let mut account = image.supplement.account.clone();
         if let Some(former) = self.closed.remove(&image.pid) {
@@ -44,12 +45,13 @@ impl Guest {
         account
     }
 
-    /// A body is about to end: its account is for whoever waits for the process, or for its next program.
+    /// Saves the account of a body that is about to exit, for the parent's `wait` or for the next program after an
+    /// exec.
     pub(super) fn close_account(&mut self, pid: u32) {
         let Some(process) = self.processes.get(&pid).filter(|process| !process.ending) else { return };
         self.cpu_time.read(process.outer);
         if self.closed.len() >= CLOSED_MAX {
-            // Their parents do not ask.
+            // The parents evidently never wait for these children.
             self.closed.clear();
         }
         let before = process.account.peaks;
@@ -60,7 +62,7 @@ impl Guest {
         );
     }
 
-    /// Adds what was spent before to what the capture of a process has read here.
+    /// Adds the CPU time from earlier nodes to the values that were captured on this one.
     pub(super) fn complete_account(&self, pid: u32, captured: &mut Account) {
         let Some(BodyProcess { account, .. }) = self.processes.get(&pid) else { return };
         let threads = captured.threads.iter().filter_map(|(outer, spent)| {
@@ -72,7 +74,7 @@ impl Guest {
             Account { away: account.away + captured.away, threads: threads.collect(), peaks, ..*account };
     }
 
-    /// Home has made this call: where it tells of processor time, what was spent at guests is added.
+    /// Adds the CPU time used on guests to the result of a call that home has executed, if the call reports CPU time.
     pub(super) fn account(&mut self, tid: u32, nr: u32, args: &[u64; 6], result: i64) -> Option<()> {
         let process = self.process_of(tid)?;
         match i64::from(nr) {
@@ -101,7 +103,8 @@ impl Guest {
         }
     }
 
-    /// This kernel has answered a `getrusage` of the process or the thread itself.
+    /// Handles the completion of a local `getrusage` for the process or thread, by adding the time used on earlier
+    /// nodes.
     pub(super) fn counted(&mut self, tid: u32, task: Stopped, event: Event) -> Standing {
         if event != Event::Syscall {
             return self.stopped(tid, task, event);
@@ -118,11 +121,11 @@ impl Guest {
             };
             self.add_usage(tid, registers.rsi, (before, process.account.peaks.own));
         }
-        // A freeze does not wait for a moment in which no thread is here, and has left this one to stop by itself.
+        // A freeze does not wait for threads in this state, so this thread must stop by itself.
         running(if self.freezing { task.resume_to_stop() } else { task.resume(Resume::Cont, 0) })
     }
 
-    /// Takes over what a child has spent, and its peak memory in KiB.
+    /// Adds a reaped child's CPU time and peak memory (KiB) to its parent's account, and returns them.
     fn claim(&mut self, tid: u32, child: u32) -> Option<(Spent, u64)> {
         let Account { away, children, peaks, .. } = self.closed.remove(&child)?;
         let account = &mut self.processes.get_mut(&self.threads.get(&tid)?.pid)?.account;
@@ -152,5 +155,5 @@ const STIME: usize = 15;
 /// `si_pid` of a `siginfo_t`.
 const PID_IN_SIGINFO: u64 = 16;
 
-/// Children that nobody has waited for.
+/// Maximum number of saved accounts of children that have not been waited for.
 const CLOSED_MAX: usize = 4096;

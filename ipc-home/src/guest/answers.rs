@@ -1,4 +1,4 @@
-//! What becomes of home's answers: they are given to the thread that waits for them, wherever it stands by now.
+//! Delivers home's replies to the threads that wait for them, in whatever state those threads are by now.
 
 use std::os::fd::AsFd;
 use std::thread;
@@ -22,11 +22,11 @@ use crate::syscall::marshal::{FileKind, Next, Scatter};
 use crate::syscall::rest;
 
 impl Guest {
-    /// Home's answer.
+    /// Handles home's reply to call `seq` of a thread.
     pub(super) fn returned(&mut self, tid: u32, seq: u64, result: i64, file: FileClass, tail: &Bytes) {
         self.call_bytes += tail.len() as u64;
         if self.threads.get(&tid).is_none_or(|thread| thread.seq != seq) {
-            return tracing::debug!(tid, seq, "an answer that nobody waits for");
+            return tracing::debug!(tid, seq, "ignoring a reply with a stale sequence number");
         }
         if self.replied(tid, result, tail) {
             return;
@@ -69,7 +69,7 @@ impl Guest {
             Kind::Gathering(_) | Kind::Homeward | Kind::Direct(_) => Standing::Waiting(task, call),
             Kind::Mirrored if result >= 0 => self.answer(tid, task, id, Answer::Continue),
             Kind::Mirrored => self.answer(tid, task, id, Answer::Return(result)),
-            // A signal came in between: it is queued, and there may be more.
+            // A signal interrupted the check. It is queued now, but there may be more, so check again.
             Kind::Synced if is_restart(result) => self.sync(tid, task, call),
 
             Kind::Synced => self.answer(tid, task, id, Answer::Continue),
@@ -97,7 +97,7 @@ impl Guest {
         }
     }
 
-    /// What follows here from a call that home has made.
+    /// Applies the local effects of a call that home has completed: resource limits and CPU accounting.
     fn has_ended(&mut self, tid: u32, nr: u32, args: &[u64; 6], result: i64) {
         if result == 0 {
             self.was_limited(tid, nr, args);
@@ -116,13 +116,13 @@ impl Guest {
         let corrected = self.with_counters(nr, args, file, tail);
         let (result, tail) = corrected.as_ref().map_or((result, tail), |(result, tail)| (*result, tail));
         Some(scatter.apply(result, tail, &View::of(self.process_of(tid)?)).unwrap_or_else(|error| {
-            tracing::error!(tid, %error, "home's reply does not fit the call");
+            tracing::error!(tid, %error, "home's reply does not match the call's output buffers");
             -i64::from(libc::EIO)
         }))
     }
 
-    /// The answer to a thread that is frozen meanwhile: its registers say how the call ended, and that it ended with
-    /// the bytes moved so far if `ends`.
+    /// Completes the call of a thread that has been frozen since, by writing the result to its registers. If
+    /// `end_split_call` is set, a split call ends with the bytes transferred so far.
     pub(super) fn complete_still(
         &mut self,
         tid: u32,
@@ -141,12 +141,12 @@ impl Guest {
         let (result, moved) =
             match split.map_or(Next::Done(result), |split| split.next(result, kind_of(file))) {
                 Next::Done(result) => (result, 0),
-                // As when a signal ends the call.
+                // Return a partial count, as when a signal interrupts the call.
                 Next::Piece(moved) if ends => (moved.cast_signed(), 0),
                 Next::Piece(moved) => (RESTART_ALWAYS, moved),
             };
         self.has_ended(tid, nr, &args, result);
-        // Only at home there is a restart block to go on with.
+        // The restart block is usable only at home.
         let going_home = self.going_home;
         let result = if result == RESTART_BLOCK && !going_home { RESTART_WITHOUT_HANDLER } else { result };
         let after = settled(&before, before.orig_rax, result);
@@ -160,7 +160,8 @@ impl Guest {
         }
     }
 
-    /// Answers a notification. A restart code needs a stop in which the kernel can act on it.
+    /// Responds to a seccomp notification. For a restart code the thread is also interrupted, because the kernel
+    /// handles restarts only on the way through a stop or signal.
     pub(super) fn answer(&mut self, tid: u32, task: Running, id: u64, answer: Answer) -> Standing {
         let answer = match answer {
             Answer::Return(RESTART_BLOCK) => Answer::Return(RESTART_WITHOUT_HANDLER),
@@ -168,7 +169,7 @@ impl Guest {
         };
         let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
         let restarts = matches!(answer, Answer::Return(result) if is_restart(result));
-        // What home did not even begin is no interrupted call.
+        // A call that home never started does not count as interrupted.
         thread.interrupted_at_home = restarts && answer != Answer::Return(RESTART_ALWAYS);
         let interrupts = restarts || thread.deliver_under.is_some();
         let is_awake = std::mem::take(&mut thread.was_woken) || interrupts;
@@ -179,7 +180,7 @@ impl Guest {
         if is_awake {
             let_it_sleep(task.tid());
         }
-        // ENOENT: the caller was killed; its end will be reported.
+        // ENOENT means that the caller was killed. Its exit is reported separately.
         let _ = seccomp::answer(process.listener.as_fd(), id, answer);
         Standing::Running(task)
     }
@@ -196,7 +197,8 @@ impl Guest {
             matches!(&what, Trapped::Unborn | Trapped::Returning | Trapped::Crashing(_) | Trapped::Unmap(_))
                 || matches!(&what, Trapped::Birth(birth) if birth.tid != 0);
         if is_restart(result) && !is_made {
-            // Home has a signal, which is here already: its handler runs first, then the call is made again.
+            // Home has forwarded a signal, which has already arrived. Its handler runs first, and then the call is
+            // restarted.
             return running(before_call(task, &registers).and_then(|task| task.resume(Resume::Cont, 0)));
         }
         match what {
@@ -215,7 +217,7 @@ impl Guest {
             Trapped::Unmappable(_) if result == -i64::from(libc::EBADF) => skip(task, &registers, result),
             Trapped::Unmappable(failure) => skip(task, &registers, failure),
             Trapped::Unmap(mut parts) => {
-                // After a signal has crossed the request, it is sent again.
+                // If a signal interrupted the request, keep the range and send it again.
                 parts.pop_if(|_| !is_restart(result));
                 self.unmap_at_home(tid, task, parts)
             }
@@ -226,8 +228,8 @@ impl Guest {
     }
 }
 
-/// Waits until a thread that a signal or a stop has woken in a forwarded call sleeps again, now for good. Kernels before
-/// 6.12.53 and 6.17.3 forget an answer that comes in between, and the call would be made a second time.
+/// Waits until a thread that a signal or stop woke during a forwarded call is asleep again, now uninterruptibly.
+/// Kernels before 6.12.53 and 6.17.3 lose a response that arrives in between, and the call would be executed twice.
 pub(super) fn let_it_sleep(outer: u32) {
     let began = Instant::now();
     while procfs::is_runnable(outer) && began.elapsed() < FALLS_ASLEEP_WITHIN {
@@ -235,10 +237,10 @@ pub(super) fn let_it_sleep(outer: u32) {
     }
 }
 
-/// The registers of a frozen thread whose call has ended, or must be issued again.
+/// Returns the registers of a frozen thread whose call has completed or must be restarted.
 fn settled(before: &Registers, nr: u64, result: i64) -> Registers {
     match result {
-        // The rest of a sleep is kept by the shadow thread's own restart block.
+        // The remaining sleep time is kept in the shadow thread's restart block.
         RESTART_BLOCK if rest::is_at_home(nr) => {
             Registers { rax: result.cast_unsigned(), orig_rax: nr, ..*before }
         }
@@ -256,15 +258,15 @@ fn kind_of(file: FileClass) -> FileKind {
     }
 }
 
-/// Whether the thread's call fails with EINTR if a handler without SA_RESTART comes next.
+/// Returns whether the thread's call fails with EINTR if a handler without SA_RESTART runs next.
 pub(super) fn is_interrupted(registers: &Registers) -> bool {
     registers.rax.cast_signed() == RESTART_IF_WANTED
 }
 
-/// The codes by which the kernel asks itself for a restart.
+/// Returns whether `result` is one of the kernel's internal restart codes (`ERESTART*`).
 pub(super) fn is_restart(result: i64) -> bool {
     (RESTART_BLOCK..=-512).contains(&result)
 }
 
-/// Some microseconds where a processor is free.
+/// Timeout for a woken thread to sleep again. It takes only microseconds if a CPU is free.
 const FALLS_ASLEEP_WITHIN: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! What the arguments of a call say that the guest has to know.
+//! Reads and adjusts the system call arguments that the guest must interpret: timeouts and signal masks.
 
 use migration::travel::image::Rest;
 
@@ -7,7 +7,7 @@ use crate::syscall::marshal::Memory;
 use crate::syscall::row;
 use crate::syscall::vocabulary::Arg;
 
-/// The arguments with what is left of the timeout, where it is an argument by itself.
+/// Returns the arguments with the remaining timeout substituted, if the timeout is a millisecond argument.
 pub(super) fn with_rest(nr: u32, args: [u64; 6], rest: Rest) -> [u64; 6] {
     let mut left = args;
     if let Rest::Left(ns) = rest
@@ -18,7 +18,7 @@ pub(super) fn with_rest(nr: u32, args: [u64; 6], rest: Rest) -> [u64; 6] {
     left
 }
 
-/// The signal mask that a call puts in force while it lasts.
+/// Returns the temporary signal mask that a call such as `ppoll` applies while it runs.
 pub(super) fn mask_argument(nr: u32, args: &[u64; 6], memory: &impl Memory) -> Option<u64> {
     let word = |addr: u64| {
         let mut raw = [0; 8];

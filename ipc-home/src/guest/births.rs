@@ -1,4 +1,5 @@
-//! New threads and processes: home makes its half first and gives the id, the guest makes the other half under it.
+//! Creates threads and processes. Home first creates the shadow task and so assigns the ID; the guest then creates the
+//! body task with the same ID.
 
 use std::cell::OnceCell;
 use std::fs::OpenOptions;
@@ -27,7 +28,7 @@ use crate::syscall::marshal::{Memory, Request};
 use crate::syscall::vocabulary::CloneFlags;
 
 impl Guest {
-    /// A thread stands before a clone of any kind.
+    /// Handles a thread that is stopped before `clone`, `clone3`, `fork` or `vfork`.
     pub(super) fn give_birth(
         &mut self,
         tid: u32,
@@ -37,7 +38,8 @@ impl Guest {
     ) -> Standing {
         let granted = self.threads.get(&tid).is_some_and(|thread| thread.birth.is_some());
         if granted && self.births_area().contains(&registers.rdi) {
-            // A signal came between home's half and this one: the kernel makes the call again, and home knows already.
+            // A signal arrived between home's clone and the local one, so the kernel restarted the call. Home's part is
+            // already done.
             return running(task.resume(Resume::Syscall, 0));
         }
         let Some(process) = self.process_of(tid) else { return Standing::Lost };
@@ -50,7 +52,7 @@ impl Guest {
                 return skip(task, registers, -i64::from(errno));
             }
         };
-        // At home, too, the two must have one memory, and deputies have none to share.
+        // The two processes would have to share an address space at home too, which deputies cannot do.
         if self.terms.takes_back
             && birth.flags & (CLONE_VM | CLONE_VFORK) == CLONE_VM
             && !is_thread(birth.flags)
@@ -61,14 +63,14 @@ impl Guest {
         thread.seq += 1;
         let seq = thread.seq;
         if !self.gives_birth() {
-            // They were told of in vain: their pids may be others' by now.
+            // No clone is in progress, so these entries are stale, and their PIDs may have been reused.
             self.stillborn.clear();
         }
         self.send(tid, FromBody::Birth { seq, flags: birth.flags, exit_signal }, Bytes::new());
         waits(task, Trapped::Birth(Box::new(birth)))
     }
 
-    /// Asks home for a descriptor of the child that it has made.
+    /// Requests a pidfd for the child that home has created.
     fn ask_pidfd(&mut self, tid: u32, task: Stopped, birth: Birth) -> Standing {
         let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
         thread.seq += 1;
@@ -78,7 +80,7 @@ impl Guest {
         waits(task, Trapped::Birth(Box::new(birth)))
     }
 
-    /// Home has made its half, under this id, or the descriptor of it.
+    /// Handles home's reply, which is the ID of the new task or the pidfd for it, and then starts the local clone.
     pub(super) fn birth_granted(&mut self, tid: u32, task: Stopped, birth: Birth, result: i64) -> Standing {
         let child = match (birth.tid, birth.pidfd) {
             (0, pidfd) => {
@@ -88,13 +90,13 @@ impl Guest {
                 }
                 child
             }
-            // A signal has crossed the question.
+            // A signal interrupted the request.
             _ if is_restart(result) => return self.ask_pidfd(tid, task, birth),
             (child, pidfd) => {
                 let Some(process) = self.process_of(tid) else { return Standing::Lost };
                 let number = i32::try_from(result.max(-1)).unwrap_or(-1).to_le_bytes();
                 if pidfd.is_some_and(|at| View::of(process).write(at, &number).is_err()) {
-                    tracing::warn!(child, "the program does not hear of the descriptor of its child");
+                    tracing::warn!(child, "cannot write the child's pidfd to the program's memory");
                 }
                 child
             }
@@ -134,16 +136,16 @@ impl Guest {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.birth = Some(Birth { tid: child, ..birth });
         }
-        // Up to the end of the call, which comes without a birth if there is no room here.
+        // Run to the syscall-exit-stop, which comes without a clone event if the local clone fails.
         running(task.resume(Resume::Syscall, 0))
     }
 
-    /// The guest's kernel has not made the other half: the family has as many threads as it may have, or memory is short.
-    /// The program is told so, once home's half is gone again.
+    /// Handles a failed local clone: the family has reached its thread limit, or memory is short. The program gets the
+    /// error once home's task has been removed again.
     pub(super) fn unborn(&mut self, tid: u32, task: Stopped) -> Standing {
         let Ok(registers) = task.registers() else { return Standing::Lost };
         let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
-        // A signal comes first, and then the kernel makes the call again.
+        // With a restart code, a signal is delivered first and the kernel then restarts the call.
         let birth = if is_restart(registers.rax.cast_signed()) { None } else { thread.birth.take() };
         let Some(birth) = birth else { return running(task.resume(Resume::Cont, 0)) };
         let (rdi, rsi) = (birth.registers.rdi, birth.registers.rsi);
@@ -151,7 +153,7 @@ impl Guest {
             return Standing::Lost;
         }
         let (child, pid) = (birth.tid, thread.pid);
-        tracing::warn!(child, result = registers.rax.cast_signed(), "no room here for a thread or a process");
+        tracing::warn!(child, result = registers.rax.cast_signed(), "cannot create a thread or process on this guest: task limit reached or out of memory");
         if is_thread(birth.flags) {
             self.last_word(pid, child, FromBody::ThreadExit(0));
             return running(task.resume(Resume::Cont, 0));
@@ -159,21 +161,21 @@ impl Guest {
         thread.seq += 1;
         let seq = thread.seq;
         self.last_word(child, child, FromBody::ProcessExit(0));
-        // Nobody else must find it dead. (A handler of SIGCHLD may be faster, and finds a child that it does not know.)
+        // Reap the child, so that the program never sees it. A SIGCHLD handler may be faster and find an unknown child.
         let args = [child.into(), 0, libc::__WALL.unsigned_abs().into(), 0, 0, 0];
         let request = Request::plain(libc::SYS_wait4, args);
         self.send(tid, FromBody::Call { seq, request, issue: Issue::First }, Bytes::new());
         waits(task, Trapped::Unborn)
     }
 
-    /// All that is ever heard of a task that home has and this guest has not.
+    /// Sends the one and only message of a task that exists at home but not on this guest.
     fn last_word(&mut self, pid: u32, tid: u32, word: FromBody) {
         self.effects.push_back(Effect::Attach { pid, tid });
         self.send(tid, word, Bytes::new());
         self.effects.push_back(Effect::Silent { tid });
     }
 
-    /// The guest's kernel has made the other half.
+    /// Handles the ptrace event of a successful local clone.
     pub(super) fn born(&mut self, tid: u32, task: Stopped) -> Standing {
         let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
         let Some(birth) = thread.birth.take() else { return running(task.resume(Resume::Cont, 0)) };
@@ -189,7 +191,7 @@ impl Guest {
         }
         let child_pid = if is_thread(birth.flags) { pid } else { birth.tid };
         if child_pid != pid {
-            // That of a former process with this number, for which nobody here has waited.
+            // Drop the account of an earlier process with this PID that was never waited for.
             self.closed.remove(&child_pid);
             self.inherit_limits(pid, child_pid);
             self.take_child(pid, child_pid, outer, birth.flags);
@@ -206,7 +208,7 @@ impl Guest {
         running(task.resume(Resume::Cont, 0))
     }
 
-    /// The first stop of a new task.
+    /// Handles the first stop of a new task.
     pub(super) fn arrived(&mut self, tid: u32, task: Stopped) -> Standing {
         let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
         if let Some((rdi, rsi)) = thread.first_registers.take() {
@@ -220,21 +222,21 @@ impl Guest {
         running(task.resume(Resume::Cont, 0))
     }
 
-    /// Where the arguments of granted births lie.
+    /// Returns the scratch range that holds the `clone_args` of clones that home has granted.
     fn births_area(&self) -> Range<u64> {
         let start = self.foothold.scratch() + SCRATCH_AREA;
         start..start + AREAS * AREA_BYTES
     }
 
     fn take_child(&mut self, parent: u32, pid: u32, outer: u32, flags: u64) {
-        // The kernel has reported the fork before it went on with it.
+        // The kernel queued the userfaultfd fork event before it completed the fork.
         self.serve(parent);
         let Some(process) = self.processes.get_mut(&parent) else { return };
         let own_memory = flags & CLONE_VM == 0;
         let reports = match process.forked_uffd.take().filter(|_| own_memory).map(Reports::of) {
             Some(Ok(reports)) => Arc::new(reports),
             Some(Err(error)) => {
-                return tracing::error!(pid, %error, "the memory of a new process cannot be served");
+                return tracing::error!(pid, %error, "cannot handle the page faults of a new process");
             }
             None => Arc::clone(&process.reports),
         };
@@ -272,7 +274,7 @@ impl Guest {
         }
     }
 
-    /// Whether some thread is in the middle of a clone.
+    /// Returns whether any thread has a clone in progress.
     pub(super) fn gives_birth(&self) -> bool {
         self.threads.values().any(|thread| {
             thread.birth.is_some() || matches!(thread.standing, Standing::Trapped(_, Trapped::Birth(_)))
@@ -280,7 +282,7 @@ impl Guest {
     }
 }
 
-/// Arguments of clones in progress lie behind the area that building a body uses.
+/// Offset of the clone arguments in the scratch memory, after the part that is used to build a body.
 const SCRATCH_AREA: u64 = 0x8000;
 const AREA_BYTES: u64 = 128;
 const AREAS: u64 = 128;

@@ -1,4 +1,4 @@
-//! Calls that home executes: gathered from the body, answered to the body.
+//! Forwards system calls: copies their arguments from the body and sends them home.
 
 use std::time::Instant;
 
@@ -22,10 +22,10 @@ use crate::syscall::vocabulary::{Class, Special};
 use crate::syscall::{name, rest};
 
 impl Guest {
-    /// A body thread asks for a call.
+    /// Handles the seccomp notification for a body thread's system call.
     pub fn notified(&mut self, notification: Notification) {
         let Some(&tid) = self.by_outer.get(&notification.tid) else {
-            tracing::error!(tid = notification.tid, "a call of a thread that is not known");
+            tracing::error!(tid = notification.tid, "seccomp notification from an unknown thread");
             return;
         };
         let Notification { id, nr, args, .. } = notification;
@@ -34,14 +34,15 @@ impl Guest {
             return self.read_clock_in_vdso(tid, notification);
         }
         let Standing::Running(task) = std::mem::replace(&mut thread.standing, Standing::Lost) else {
-            tracing::error!(tid, nr, "a call of a thread that does not run");
+            tracing::error!(tid, nr, "seccomp notification from a thread that is not in the running state");
             return;
         };
         thread.mask_in_call = None;
         thread.interrupted_at_home = false;
         if self.freezing || std::mem::take(&mut thread.was_signalled) && is_due_a_signal(thread.outer) {
-            // Its stop is on the way, and the call is issued again where the family goes on. Or a handler comes first: home
-            // has heard that the signal is here, and would not end the call for it.
+            // Restart the call. Either the thread is being frozen, and the call is reissued wherever the family
+            // resumes, or a handler must run first: home already has the acknowledgment of that signal and would not
+            // interrupt the call for it.
             let next = self.answer(tid, task, id, Answer::Return(RESTART_ALWAYS));
             return self.stand(tid, next);
         }
@@ -66,7 +67,7 @@ impl Guest {
         self.stand(tid, next);
     }
 
-    /// Does with a call what its class says.
+    /// Dispatches a call according to its class.
     fn dispatch(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
         let Waiting { notification: id, nr, args, .. } = call;
         if self.has_crashed(tid) {
@@ -92,7 +93,7 @@ impl Guest {
         }
     }
 
-    /// Sends a call, or its piece behind the bytes that were moved before.
+    /// Sends a call home. For a split call, sends the piece that follows the bytes already transferred.
     pub(super) fn forward(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
         let Some(process) = self.process_of(tid) else { return Standing::Lost };
         let view = View::of(process);
@@ -103,11 +104,11 @@ impl Guest {
             && self.has_pending(tid, mask)
         {
             if let (true, Ok(Plan { scatter, split, .. })) = (call.is_open, gathered) {
-                // Home may have a result of it, which comes before the signal.
+                // Home may already have a result for the call, which takes precedence over the signal.
                 self.ask_to_settle(tid);
                 return Standing::Waiting(task, Waiting { kind: Kind::Forwarded { scatter, split }, ..call });
             }
-            // Home does not know of a signal that is here already; this call is what lets it in.
+            // This call's mask unblocks a signal that is already pending here, which home does not know about.
             if let Some(thread) = self.threads.get_mut(&tid) {
                 thread.deliver_under = Some(mask);
             }
@@ -156,7 +157,7 @@ impl Guest {
         }
     }
 
-    /// The call is taken up again when this page has come.
+    /// Requests a missing page and suspends the call until it has arrived.
     pub(super) fn wait_for_page(&mut self, tid: u32, task: Running, call: Waiting, page: u64) -> Standing {
         let pid = self.threads.get(&tid).map_or(0, |thread| thread.pid);
         self.missing(pid, page);
@@ -175,7 +176,7 @@ impl Guest {
         self.send(tid, FromBody::Call { seq, request, issue }, image);
     }
 
-    /// Tries again what had to wait for a page.
+    /// Retries a call that was waiting for a page.
     pub(super) fn again(&mut self, tid: u32) {
         let Some(thread) = self.threads.get_mut(&tid) else { return };
         let next = match std::mem::replace(&mut thread.standing, Standing::Lost) {
@@ -190,8 +191,8 @@ impl Guest {
         self.stand(tid, next);
     }
 
-    /// A thread whose call a signal took back before it was read here has executed nothing, and calls that never wait
-    /// must not fail with EINTR: it issues the call again whatever the signal's action says.
+    /// Forces a restart of a call that a signal interrupted before its notification was read, regardless of
+    /// `SA_RESTART`. Nothing was executed, and calls that never block must not fail with EINTR.
     pub(super) fn reissue_unread(&mut self, tid: u32, task: &Stopped) -> Result<(), TraceError> {
         let registers = task.registers()?;
         if !is_interrupted(&registers)
@@ -207,7 +208,7 @@ impl Guest {
         }
     }
 
-    /// `execve` happens in the deputy.
+    /// Forwards an `execve`, which the deputy executes.
     pub(super) fn execute(&mut self, tid: u32, task: Stopped, registers: &Registers) -> Standing {
         let Some(process) = self.process_of(tid) else { return Standing::Lost };
         let view = View::of(process);
@@ -245,7 +246,7 @@ impl Guest {
     }
 }
 
-/// Ends a call at its filter stop without executing it.
+/// Skips the call of a thread in a seccomp stop and resumes the thread with `result`.
 pub(super) fn skip(task: Stopped, registers: &Registers, result: i64) -> Standing {
     let after = Registers { rax: result.cast_unsigned(), orig_rax: NO_CALL, ..*registers };
     if task.set_registers(&after).is_err() {
@@ -254,12 +255,12 @@ pub(super) fn skip(task: Stopped, registers: &Registers, result: i64) -> Standin
     running(task.resume(Resume::Cont, 0))
 }
 
-/// A thread at a filter stop stands before its `syscall` instruction again.
+/// Rewinds a thread in a seccomp stop to its `syscall` instruction.
 pub(super) fn before_call(task: Stopped, registers: &Registers) -> Result<Stopped, TraceError> {
     let rip = registers.rip - SYSCALL_BYTES;
     task.set_registers(&Registers { rip, rax: registers.orig_rax, orig_rax: NO_CALL, ..*registers })?;
     Ok(task)
 }
 
-/// Of the instruction.
+/// Length of the `syscall` instruction.
 pub(super) const SYSCALL_BYTES: u64 = 2;

@@ -1,4 +1,4 @@
-//! The clocks of processor time, which go on from what they showed at the last node.
+//! CPU-time clocks, which continue from their values on the previous node.
 
 use std::os::fd::AsFd;
 
@@ -12,7 +12,7 @@ use super::state::{Standing, Waiting};
 use super::{Guest, low_i32};
 use crate::syscall::marshal::Memory;
 
-/// Whose processor time a clock shows.
+/// The process or thread whose CPU time a clock measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Owner {
     Process(u32),
@@ -20,7 +20,7 @@ enum Owner {
 }
 
 impl Owner {
-    /// Of a clock that thread `tid` of process `pid` names; `None` for other clocks.
+    /// Decodes a clock ID used by thread `tid` of process `pid`. Returns `None` if it is not a CPU-time clock.
     fn of(clock: i32, pid: u32, tid: u32) -> Option<Owner> {
         let named = |own| Some((!(clock >> 3)).cast_unsigned()).filter(|id| *id != 0).unwrap_or(own);
         match clock {
@@ -34,11 +34,11 @@ impl Owner {
 }
 
 impl Guest {
-    /// A `clock_gettime` that may be of such a clock.
+    /// Handles a `clock_gettime` that may refer to a CPU-time clock.
     pub(super) fn read_clock(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
         if matches!(self.owner(tid, call.args[0]), Some(Owner::Process(pid)) if !self.processes.contains_key(&pid))
         {
-            return self.call_at_home(tid, task, call, ("the clock of another process", libc::EINVAL));
+            return self.call_at_home(tid, task, call, ("reading the CPU clock of another process", libc::EINVAL));
         }
         let Some(view) = self.process_of(tid).map(View::of) else { return Standing::Lost };
         let answer = self.tell_time(tid, &call.args, &view);
@@ -48,14 +48,16 @@ impl Guest {
         }
     }
 
-    /// The same for a thread that is being led out of the vdso, which makes this call for clocks that it cannot read.
+    /// Like `read_clock`, for a thread that is being stepped out of the vDSO, which makes this call for clocks that it
+    /// cannot read itself.
     pub(super) fn read_clock_in_vdso(&self, tid: u32, Notification { id, args, .. }: Notification) {
         let Some(process) = self.process_of(tid) else { return };
-        // ENOENT: the caller was killed; its end will be reported.
+        // ENOENT means that the caller was killed. Its exit is reported separately.
         let _ = seccomp::answer(process.listener.as_fd(), id, self.tell_time(tid, &args, &View::of(process)));
     }
 
-    /// Other clocks, and all errors, are left to this kernel.
+    /// Writes the corrected CPU time to the program's buffer. Other clocks, and all errors, are left to the local
+    /// kernel.
     fn tell_time(&self, tid: u32, [clock, addr, ..]: &[u64; 6], view: &View<'_>) -> Answer {
         let written = self.time_ns(tid, *clock).is_some_and(|ns| {
             let time = [ns / NANOS, ns % NANOS].map(u64::to_le_bytes).concat();
@@ -88,12 +90,13 @@ impl Guest {
     }
 }
 
-/// The low bits of a negative clock; the others are the inverted id (linux/posix-timers_types.h).
+/// Mask of the type bits in a negative clock ID. The other bits are the inverted PID or TID
+/// (linux/posix-timers_types.h).
 const KIND: i32 = 7;
 const OF_PROCESS: i32 = 2;
 const OF_THREAD: i32 = 6;
 
-/// In a second.
+/// Nanoseconds per second.
 const NANOS: u64 = 1_000_000_000;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What a program asks for when it starts a thread or a process, by whichever of the four calls.
+//! Decodes the arguments of `clone`, `clone3`, `fork` and `vfork`.
 
 use migration::sys::ptrace::Registers;
 
@@ -7,7 +7,7 @@ use super::state::Birth;
 use crate::syscall::marshal::Memory;
 use crate::syscall::vocabulary::CloneFlags;
 
-/// What the program asks for, in one form for all four calls, and the child's exit signal.
+/// Decodes any of the four calls into a common form, and also returns the child's exit signal.
 pub(super) fn request(
     registers: &Registers,
     flags: CloneFlags,
@@ -30,10 +30,10 @@ pub(super) fn request(
             (Birth { flags: flags.unsigned_abs().into(), ..plain }, libc::SIGCHLD.unsigned_abs())
         }
         CloneFlags::Argument => {
-            // clone(2) names the top of the stack, clone3(2) its base and size.
+            // clone(2) takes the top of the stack, whereas clone3(2) takes its base and size.
             let (stack, stack_size) = if r.rsi == 0 { (0, 0) } else { (r.rsi - STACK_STEP, STACK_STEP) };
             let flags = r.rdi & !EXIT_SIGNAL_BITS;
-            // One place for either.
+            // clone(2) uses the same argument for the parent TID and the pidfd.
             let pidfd = (flags & CLONE_PIDFD != 0).then_some(r.rdx);
             let (child_tid, tls) = (r.r10, r.r8);
             let birth = Birth { flags, stack, stack_size, parent_tid: r.rdx, child_tid, tls, pidfd, ..plain };
@@ -80,7 +80,7 @@ const CLONE_THREAD: u64 = 0x1_0000;
 const CLONE_DETACHED: u64 = 0x40_0000;
 const CLONE_UNTRACED: u64 = 0x80_0000;
 const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
-/// New namespaces of any kind.
+/// All `CLONE_NEW*` flags.
 const NAMESPACES: u64 = 0x7e02_0080;
 const EXIT_SIGNAL_BITS: u64 = 0xff;
 const STACK_STEP: u64 = 16;

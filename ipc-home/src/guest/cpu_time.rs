@@ -7,7 +7,7 @@ use migration::sys::clock;
 
 use super::Guest;
 
-/// The last readings of the living bodies, by local PID, and the sum over those that have ended.
+/// The last readings of the live bodies, by local PID, and the total of those that have exited.
 #[derive(Debug, Default)]
 pub(super) struct CpuTime {
     living: HashMap<u32, Duration>,
@@ -15,14 +15,14 @@ pub(super) struct CpuTime {
 }
 
 impl CpuTime {
-    /// Reads the clock of a body. This must be done once more just before it ends.
+    /// Reads the CPU clock of a body. It must be read once more just before the body exits.
     pub(super) fn read(&mut self, outer: u32) {
         if let Ok(ns) = clock::processor_ns(outer) {
             self.living.insert(outer, Duration::from_nanos(ns.unsigned_abs()));
         }
     }
 
-    /// Adds the last reading of a body that is gone to the sum.
+    /// Adds the last reading of an exited body to the total.
     pub(super) fn close(&mut self, outer: u32) {
         self.ended += self.living.remove(&outer).unwrap_or_default();
     }

@@ -1,7 +1,9 @@
-//! Signals that kill a body and dump core. Only home's kernel can write the core file where, and as whom, the program would.
+//! Handles signals that kill a body with a core dump. Only home's kernel can write the core file in the right place and
+//! as the right user.
 //!
-//! The thread waits before the delivery while home is asked for `RLIMIT_CORE`. If that is not 0, the family comes home and the
-//! signal is delivered there. Meanwhile no other thread of the process gets a call through, since natively it would be dead.
+//! The thread is held before delivery while `RLIMIT_CORE` is requested from home. If the limit is not 0, the family
+//! comes home and the signal is delivered there. Meanwhile the calls of the process's other threads are blocked,
+//! because natively those threads would be dead.
 
 use bytes::Bytes;
 use migration::process::tracee::Stopped;
@@ -24,24 +26,24 @@ pub(super) struct Crash {
 }
 
 impl Guest {
-    /// Whether the signal at whose delivery a thread has stopped will dump core.
+    /// Returns whether the signal that a thread has stopped for will dump core.
     pub(super) fn dumps_core(task: &Stopped, number: i32) -> bool {
         is_in(DUMPED_AT_HOME, number)
             && procfs::signals(task.tid())
                 .is_ok_and(|signals| !is_in(signals.caught | signals.ignored, number))
     }
 
-    /// Whether the process of this thread is as good as dead.
+    /// Returns whether this thread's process has a fatal signal awaiting delivery.
     pub(super) fn has_crashed(&self, tid: u32) -> bool {
         self.threads.get(&tid).is_some_and(|thread| self.crashes.contains_key(&thread.pid))
     }
 
-    /// Handles the delivery of such a signal.
+    /// Handles the delivery of a signal that dumps core.
     pub(super) fn crash(&mut self, tid: u32, task: Stopped, number: i32) -> Standing {
         let (Some(thread), Ok(info)) = (self.threads.get_mut(&tid), task.signal_info()) else {
             return Standing::Lost;
         };
-        // These would keep the family from being frozen.
+        // Clear this state, because it would prevent the family from being frozen.
         (thread.own_mask, thread.deliver_under, thread.again) = (None, None, None);
         let pid = thread.pid;
         if self.has_crashed(tid) {
@@ -68,7 +70,7 @@ impl Guest {
         self.ask(tid, request, Bytes::new(), Issue::First);
     }
 
-    /// Home has answered: after the length of the output comes the soft limit.
+    /// Handles home's reply to `getrlimit`, in which the soft limit follows the 4-byte output length.
     pub(super) fn got_core_limit(
         &mut self,
         tid: u32,
@@ -94,7 +96,8 @@ impl Guest {
         running(task.resume(Resume::Cont, number))
     }
 
-    /// Puts the signal first in the image of the thread that it was for. A call's temporary mask may have let it in.
+    /// Puts the fatal signal first in its thread's pending signals and unblocks it, because a call's temporary mask may
+    /// have let it through.
     pub(super) fn add_crash(&self, pid: u32, seen: &mut ThreadImage) {
         if let Some(Crash { info, .. }) = self.crashes.get(&pid).filter(|crash| crash.tid == seen.tid) {
             seen.pending.insert(0, info.0.to_vec());
@@ -102,7 +105,8 @@ impl Guest {
         }
     }
 
-    /// The family stays here after all. Its crashed processes end without a core rather than wait for another return.
+    /// Kills the crashed processes without a core dump after the migration home was aborted, instead of waiting for
+    /// another attempt.
     pub(super) fn end_crashed(&mut self) {
         for (pid, Crash { tid, info }) in self.crashes.clone() {
             self.close_account(pid);
@@ -110,12 +114,12 @@ impl Guest {
                 continue;
             };
             process.ending = true;
-            // A body that is gone already needs no end.
+            // This fails only if the body is already dead.
             let _ = signal::kill(process.outer, libc::SIGKILL);
             self.send(tid, FromBody::ProcessKilled(info.signo()), Bytes::new());
         }
     }
 }
 
-/// A `struct rlimit`.
+/// Size of `struct rlimit`.
 const RLIMIT_BYTES: u32 = 16;

@@ -1,4 +1,4 @@
-//! What comes of what happens to bodies.
+//! The outputs of the guest's state machine.
 
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
@@ -10,37 +10,37 @@ use migration::travel::reports::Reports;
 use crate::protocol::FromBody;
 use crate::ways::protocol::Descriptor;
 
-/// What there is to tell home, or to do for the warden.
+/// A message for home, or a request to the guest warden.
 #[derive(Debug)]
 pub enum Effect {
     /// Open a stream for this thread.
     Attach {
-        /// Its process.
+        /// PID of the thread's process.
         pid: u32,
         /// The thread.
         tid: u32,
     },
-    /// To the shadow thread of the same id.
+    /// Send a message to the shadow thread with the same TID.
     Send {
-        /// The body thread that says it.
+        /// The sending body thread.
         tid: u32,
         /// The message.
         message: FromBody,
-        /// The frame's tail.
+        /// Raw payload that follows the message in the frame.
         tail: Bytes,
     },
-    /// Read notifications from here.
+    /// Start reading seccomp notifications from this listener.
     Listen {
-        /// The process that it came with; its descendants use it too.
+        /// The process that the listener was created for. Its descendants use it too.
         pid: u32,
-        /// The listener.
+        /// The seccomp listener.
         listener: Rc<OwnedFd>,
     },
-    /// Hear what the kernel reports about a process's memory.
+    /// Start reading the userfaultfd events of a process.
     Serve {
         /// The process.
         pid: u32,
-        /// The reports.
+        /// The event source.
         reports: Arc<Reports>,
     },
     /// Ask home for pages of a mapping.
@@ -52,21 +52,21 @@ pub enum Effect {
         /// The number of pages.
         pages: u32,
     },
-    /// Ask home for a direct way.
+    /// Request a direct channel for this descriptor from home.
     Wish(Descriptor),
     /// Ask home to take the family back.
     ComeHome {
-        /// What the program needs home for: a call, or a use of one.
+        /// The call, or the use of a call, that requires the program to be at home.
         what: String,
     },
-    /// A thread has ended here: its stream ends behind its last words.
+    /// A thread has exited here. Close its stream after its last messages.
     Silent {
-        /// The thread that has ended.
+        /// The thread that has exited.
         tid: u32,
     },
-    /// A process has ended here.
+    /// A process has exited here.
     Gone {
-        /// The process that has ended.
+        /// The process that has exited.
         pid: u32,
     },
 }

@@ -1,4 +1,4 @@
-//! What happens to the threads of bodies, and how each goes from one state to the next.
+//! Handles the ptrace events of body threads and the resulting state transitions.
 
 use bytes::Bytes;
 use migration::process::tracee::Stopped;
@@ -14,7 +14,7 @@ use crate::syscall::row;
 use crate::syscall::vocabulary::{Class, Special};
 
 impl Guest {
-    /// Something happened to a task that the warden traces.
+    /// Handles a wait event of a task that the warden traces.
     pub fn event(&mut self, outer: u32, event: Event) {
         if event.is_end() {
             self.ended(outer, event);
@@ -29,7 +29,7 @@ impl Guest {
         let next = match standing {
             Standing::Running(task) => self.stopped_anywhere(tid, task.stopped(), event),
             Standing::Stepping(task, on) => self.stepped(tid, task.stopped(), event, *on),
-            // The stop that was asked for together with an answer comes while the answer is on its way.
+            // The stop that was requested together with a response arrives while that response is still in flight.
             Standing::Waiting(task, _) => self.stopped(tid, task.stopped(), event),
             Standing::Mapping(task, args) => self.mapped_here(tid, task.stopped(), args, event),
             Standing::Counting(task) => self.counted(tid, task.stopped(), event),
@@ -61,7 +61,7 @@ impl Guest {
         }
     }
 
-    /// The filter stopped a thread before a call that changes processes or mappings.
+    /// Handles a seccomp stop before a call that changes processes or mappings.
     fn trapped(&mut self, tid: u32, task: Stopped) -> Standing {
         let Ok(registers) = task.registers() else { return Standing::Lost };
         if self.has_crashed(tid) {
@@ -83,7 +83,8 @@ impl Guest {
             Special::Exec => self.execute(tid, task, &registers),
             Special::Usage => task.resume(Resume::Syscall, 0).map_or(Standing::Lost, Standing::Counting),
             Special::SigReturn => self.returns(tid, task, &registers),
-            // Its number and its files under /proc stay those of the process, but a new one cannot be built around others.
+            // An exited leader keeps the process's PID and /proc entries, but a process without its leader cannot be
+            // rebuilt elsewhere.
             Special::Exit
                 if self.leaves_others(tid) && self.comes_home(tid, "the end of its first thread") =>
             {
@@ -106,7 +107,7 @@ impl Guest {
         }
     }
 
-    /// Whether this is the first thread of a process that has others.
+    /// Returns whether this is the leader of a process that has other threads.
     fn leaves_others(&self, tid: u32) -> bool {
         self.threads.get(&tid).is_some_and(|thread| thread.pid == tid && self.thread_count(tid) > 1)
     }
@@ -115,7 +116,7 @@ impl Guest {
         self.early.remove(&outer);
         self.cpu_time.close(outer);
         let Some(tid) = self.by_outer.remove(&outer) else { return };
-        tracing::debug!(tid, ?event, "a body thread has ended");
+        tracing::debug!(tid, ?event, "a body thread exited");
         let Some(thread) = self.threads.get(&tid) else { return };
         let pid = thread.pid;
         let Some(process) = self.processes.get(&pid) else { return };

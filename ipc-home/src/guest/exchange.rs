@@ -1,4 +1,5 @@
-//! Copies between the memories of two processes of the family (process_vm_readv(2)), as libraries for parallel programs make them.
+//! Emulates process_vm_readv(2) and process_vm_writev(2) between processes of the family, as used by MPI and similar
+//! libraries.
 
 use migration::process::tracee::Running;
 use migration::sys::seccomp::Answer;
@@ -9,7 +10,7 @@ use super::{Guest, low_u32};
 use crate::syscall::marshal::Memory;
 use crate::syscall::name;
 
-/// A stretch of memory.
+/// A range of memory, decoded from a `struct iovec`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stretch {
     start: u64,
@@ -17,7 +18,7 @@ struct Stretch {
 }
 
 impl Guest {
-    /// The one or the other direction. Whoever is not here, and pages that are not, bring the family home.
+    /// Handles either call. A target process that is not on this guest, or a missing page, brings the family home.
     pub(super) fn copy_between(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
         let [pid, ..] = call.args;
         let other = self.processes.get(&low_u32(pid)).filter(|_| self.terms.opens_families);
@@ -36,7 +37,7 @@ impl Guest {
     }
 }
 
-/// As much as both vectors have, up to the first byte that cannot be had.
+/// Copies as many bytes as both vectors cover, stopping at the first fault.
 fn copy(own: &impl Memory, other: &impl Memory, call: &Waiting) -> Result<u64, i32> {
     let [_, own_vector, own_count, other_vector, other_count, flags] = call.args;
     if flags != 0 {
@@ -69,7 +70,7 @@ fn copy(own: &impl Memory, other: &impl Memory, call: &Waiting) -> Result<u64, i
     Ok(done)
 }
 
-/// Its stretches that are not empty.
+/// Reads an iovec array and returns its non-empty ranges.
 fn vector(memory: &impl Memory, address: u64, count: u64) -> Result<Vec<Stretch>, i32> {
     if count > STRETCHES_MAX {
         return Err(libc::EINVAL);
@@ -85,7 +86,7 @@ fn vector(memory: &impl Memory, address: u64, count: u64) -> Result<Vec<Stretch>
     is_possible.then_some(all).ok_or(libc::EINVAL)
 }
 
-/// Copied at once.
+/// Maximum number of bytes copied in one step.
 const PART_BYTES: u64 = 1 << 20;
 /// The kernel's `UIO_MAXIOV`.
 const STRETCHES_MAX: u64 = 1024;

@@ -1,24 +1,24 @@
-//! The requests for file pages that one process has sent home and that are not answered yet.
+//! Tracks the requests for file pages that one process has sent home and that have no reply yet.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Pending requests by their first address, which is all that an answer names.
+/// Pending requests by start address, which is the only identifier in a reply.
 #[derive(Debug, Default)]
 pub(super) struct Fetches(BTreeMap<u64, Fetch>);
 
 /// One pending request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fetch {
-    /// The end of the range in which threads may wait for the answer. It can lie beyond the pages that were requested.
+    /// End of the range in which threads may be waiting for the reply. It can extend past the requested pages.
     pub(super) end: u64,
-    /// The range was mapped again after the request, so the answer may hold pages of the previous mapping.
+    /// The range was remapped after the request, so the reply may contain pages of the previous mapping.
     pub(super) is_outdated: bool,
 }
 
 impl Fetches {
-    /// Records that a thread waits in this range. Returns false if a pending request already starts at the same address: its
-    /// answer wakes the thread, which faults again if its page is still missing.
+    /// Records that a thread waits in this range. Returns false if a pending request already starts at the same
+    /// address. That request's reply wakes the thread, which faults again if its page is still missing.
     pub(super) fn begin(&mut self, range: Range<u64>) -> bool {
         if let Some(pending) = self.0.get_mut(&range.start) {
             pending.end = pending.end.max(range.end);
@@ -28,19 +28,19 @@ impl Fetches {
         true
     }
 
-    /// Whether a pending request covers part of this range.
+    /// Returns whether a pending request covers part of this range.
     pub(super) fn overlap(&self, range: &Range<u64>) -> bool {
         !range.is_empty() && self.0.range(..range.end).any(|(_, fetch)| range.start < fetch.end)
     }
 
-    /// Marks the requests that overlap a range which is mapped again.
+    /// Marks the requests that overlap a remapped range as outdated.
     pub(super) fn invalidate(&mut self, range: Range<u64>) {
         for (_, fetch) in self.0.range_mut(..range.end) {
             fetch.is_outdated |= range.start < fetch.end;
         }
     }
 
-    /// Removes the request that an answer belongs to.
+    /// Removes and returns the request that a reply belongs to.
     pub(super) fn finish(&mut self, start: u64) -> Option<Fetch> {
         self.0.remove(&start)
     }

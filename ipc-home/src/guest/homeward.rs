@@ -1,5 +1,6 @@
-//! What only the program itself can do at home: its thread waits before the call, and the family asks to be brought home,
-//! where the call is made again. To home that is an ordinary return; if it fails, the threads go on here, and the call asks again.
+//! Handles calls that only the program itself can make at home. The thread waits before the call, the family requests
+//! to come home, and the call is restarted there. For home this is an ordinary migration. If it fails, the threads
+//! resume here and the call requests it again.
 
 use std::rc::Rc;
 
@@ -18,26 +19,27 @@ use crate::syscall::at_home::{self, Reach};
 use crate::syscall::marshal::{Split, SplitKind};
 use crate::syscall::{describe, name};
 
-/// What home does for the family. One of the first version does nothing of it.
+/// The features that home and guest have negotiated for a family. The first protocol version has none of them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Terms {
-    /// It takes the family back when that asks for it.
+    /// Home takes the family back on request.
     pub takes_back: bool,
-    /// It mirrors the memory that processes share here.
+    /// Home mirrors the memory that processes share on the guest.
     pub shares_memory: bool,
-    /// It lets a program look into others of its user.
+    /// Home lets a program access the memory of other processes of its user.
     pub opens_families: bool,
-    /// It executes the calls of [`syscalls::earlier`], and takes supplements to images and to files under `/proc`.
+    /// Home executes the calls listed in [`syscalls::earlier`], and accepts supplements to images and to files under
+    /// `/proc`.
     pub supplements: bool,
-    /// It lends pipes and connections to [direct ways](crate::ways).
+    /// Home offloads pipes and connections to [direct channels](crate::ways).
     pub ways: bool,
-    /// Its deputies unmap what their bodies have unmapped.
+    /// Home's deputies unmap what their bodies have unmapped.
     pub unmaps: bool,
-    /// A guest gives shared memory its content when that is new to it, and passes over it later.
+    /// The guest applies the initial content of shared memory only the first time and ignores it in later replies.
     pub fills_once: bool,
-    /// A guest can map shared memory so that `mprotect` cannot make it writable.
+    /// The guest can map shared memory so that `mprotect` cannot make it writable.
     pub maps_read_only: bool,
-    /// A guest lets a thread wait before a fork when home answers it with `ComeHome`.
+    /// The guest holds a thread before a fork when home replies with `ComeHome`.
     pub waits_at_forks: bool,
     /// Home accepts the commands of [`syscalls::earlier::ioctl_class`].
     pub more_ioctls: bool,
@@ -46,8 +48,8 @@ pub struct Terms {
 }
 
 impl Guest {
-    /// A call that waits for its answer: `what` is its name for `homing why`, the errno for whoever may not come home.
-    /// The mere name of the call is completed with the argument that is the cause.
+    /// Brings the family home for a call that is waiting in a seccomp notification. `reason` is shown by `homing why`;
+    /// if it is just the call's name, the responsible argument is added. A program that may not come home gets `errno`.
     pub(super) fn call_at_home(
         &mut self,
         tid: u32,
@@ -64,7 +66,7 @@ impl Guest {
         self.answer(tid, task, call.notification, Answer::Return(-i64::from(errno)))
     }
 
-    /// The same for a thread that the filter has stopped.
+    /// Like `come_home_for_call`, for a thread in a seccomp stop.
     pub(super) fn trap_at_home(
         &mut self,
         tid: u32,
@@ -78,7 +80,7 @@ impl Guest {
         wait_for_home(task, registers)
     }
 
-    /// Home says that only the program itself can make this call.
+    /// Handles home's reply that only the program itself can make this call.
     pub(super) fn sent_home(&mut self, tid: u32, seq: u64) {
         self.direct.recalled.remove(&tid);
         let Some(thread) = self.threads.get_mut(&tid).filter(|thread| thread.seq == seq) else { return };
@@ -99,11 +101,11 @@ impl Guest {
                 at_exit.then_some((addr, length)),
                 ("mmap of a shared writable file", libc::ENODEV),
             ),
-            // Home recalls the family on its own for this, so it is not asked to.
+            // Home recalls the family by itself in this case, so no request is needed.
             Standing::Trapped(task, Trapped::Birth(birth)) if birth.tid == 0 => {
                 wait_for_home(task, &birth.registers)
             }
-            // It stands still: the call is made again wherever it goes on.
+            // The thread is frozen. Restart the call wherever it resumes.
             other => {
                 thread.standing = other;
                 return self.returned(tid, seq, RESTART_ALWAYS, FileClass::Other, &Bytes::new());
@@ -112,7 +114,8 @@ impl Guest {
         self.stand(tid, next);
     }
 
-    /// Gives back the addresses that were taken for a mapping, if any, and has the program make it at home.
+    /// Unmaps the addresses reserved for a mapping, if any, and brings the family home so that the program makes the
+    /// `mmap` there.
     pub(super) fn map_itself(
         &mut self,
         tid: u32,
@@ -124,7 +127,7 @@ impl Guest {
         let task = match taken {
             None => Ok(task),
             Some((start, length)) => Remote::trapping(&waiter, task, code).and_then(|mut remote| {
-                remote.must("giving addresses back", libc::SYS_munmap, [start, length, 0, 0, 0, 0])?;
+                remote.must("unmapping the reserved addresses", libc::SYS_munmap, [start, length, 0, 0, 0, 0])?;
                 remote.leave()
             }),
         };
@@ -133,12 +136,13 @@ impl Guest {
         self.trap_at_home(tid, task, &registers, need)
     }
 
-    /// The parent of a child of `vfork` stands still until that has a program of its own, and could not come.
+    /// Returns whether this thread may bring the family home. A `vfork` child may not, because its parent is blocked
+    /// until the exec and could not migrate.
     pub(super) fn can_come_home(&self, tid: u32) -> bool {
         self.terms.takes_back && self.process_of(tid).is_some_and(|process| !process.borrows_memory)
     }
 
-    /// Asks for it once; false if this thread has to do without.
+    /// Requests to come home. Returns false, and counts the refusal, if this thread may not.
     pub(super) fn comes_home(&mut self, tid: u32, what: &'static str) -> bool {
         if !self.can_come_home(tid) {
             *self.refused.entry(what).or_default() += 1;
@@ -148,7 +152,7 @@ impl Guest {
         true
     }
 
-    /// Only the first reason is sent.
+    /// Sends the request to come home, unless one was already sent. Only the first reason is reported.
     pub(super) fn ask_for_home(&mut self, what: String) {
         if !std::mem::replace(&mut self.has_asked_home, true) {
             self.effects.push_back(Effect::ComeHome { what });
@@ -156,12 +160,13 @@ impl Guest {
     }
 }
 
-/// A thread that the filter has stopped waits before its call until the family is home.
+/// Rewinds a thread in a seccomp stop and holds it until the family is home.
 pub(super) fn wait_for_home(task: Stopped, registers: &Registers) -> Standing {
     before_call(task, registers).map_or(Standing::Lost, |task| waits(task, Trapped::Homeward))
 }
 
-/// Why a call that can be gathered must still be made by the program itself, and the errno for whoever may not come home.
+/// Returns why a call that could be forwarded must still be made by the program itself, and the errno if it may not
+/// come home.
 pub(super) fn need(nr: u32, image: &[u8]) -> Option<(&'static str, i32)> {
     if opens_memory(nr, image) {
         return Some(("/proc/self/mem", libc::ENOENT));
@@ -169,15 +174,16 @@ pub(super) fn need(nr: u32, image: &[u8]) -> Option<(&'static str, i32)> {
     names_cookie(nr, image).then_some(("mq_notify", libc::ENOSYS))
 }
 
-/// Whether a call opens the memory of a process as a file, by whatever path it does. What is written there must be
-/// what the program executes; home itself refuses it to whoever is confined.
+/// Returns whether a call may open `/proc/PID/mem`, by any path. Writes to that file must reach the memory that the
+/// program runs in. For confined programs, home itself denies the open.
 fn opens_memory(nr: u32, image: &[u8]) -> bool {
     let is_open = || at_home::at_home(nr).is_some_and(|call| matches!(call.reach, Reach::File(_)));
     let names = |path: &[u8]| path == b"mem" || path.ends_with(b"/mem") && path != b"/dev/mem";
     image.len() >= 3 && is_open() && image.split(|byte| *byte == 0).any(names)
 }
 
-/// Whether a call has the kernel read the text that a notification by a new thread carries: its event only points there.
+/// Returns whether this is an `mq_notify` with `SIGEV_THREAD`, whose event points to a cookie that the kernel reads
+/// from the program's memory.
 fn names_cookie(nr: u32, image: &[u8]) -> bool {
     let notify = image.get(12..16).and_then(|word| word.try_into().ok()).map(i32::from_le_bytes);
     i64::from(nr) == libc::SYS_mq_notify && notify == Some(libc::SIGEV_THREAD)

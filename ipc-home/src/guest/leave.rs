@@ -1,4 +1,4 @@
-//! Freezing a family at its guest, so that it can go on elsewhere.
+//! Freezes a family on its guest, so that it can migrate elsewhere.
 
 use std::os::fd::AsFd;
 
@@ -20,8 +20,8 @@ use crate::protocol::FileClass;
 use crate::syscall::rest;
 
 impl Guest {
-    /// True while some thread is in the middle of something that must end first: a clone, an exec, a mapping, a direct way, the
-    /// start of a handler.
+    /// Returns whether a thread is in an operation that must finish before a freeze: a clone, an exec, a mapping, a
+    /// call on a direct channel, or the entry to a signal handler.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         if self.direct.is_busy() {
@@ -30,7 +30,7 @@ impl Guest {
         self.threads.values().any(|thread| {
             thread.birth.is_some()
                 || thread.lends_memory_to.is_some()
-                // It has two masks, and an image has one.
+                // The thread has two signal masks at this point, but an image can hold only one.
                 || thread.deliver_under.or(thread.own_mask).is_some()
                 || match &thread.standing {
                     Standing::Trapped(_, Trapped::Homeward) => false,
@@ -46,8 +46,8 @@ impl Guest {
         })
     }
 
-    /// Threads in a call that is made in pieces. Such a call can be stopped between any two bytes; but a program that
-    /// is on its way home is then told of the bytes that were moved so far, so it is better left to end.
+    /// Returns whether any thread is in a split call. Such a call can be interrupted at any point, but a program that
+    /// migrates home then sees a short count, so it is better to let the call finish.
     #[must_use]
     pub fn transfers(&self) -> Transfers {
         let calls = self.threads.values().filter_map(|thread| match &thread.standing {
@@ -63,15 +63,15 @@ impl Guest {
         })
     }
 
-    /// Begins to stop every thread; [`Guest::is_frozen`] says when all stand still. Nothing waits for them, since one
-    /// may be in the kernel for a page that has yet to be fetched.
+    /// Starts stopping every thread; [`Guest::is_frozen`] reports when all have stopped. It does not wait, because a
+    /// thread may be blocked in the kernel on a page that must still be fetched.
     ///
-    /// Calls under way stay under way at home: their threads will issue them again, under the same number, unless home
-    /// answers first. A call in pieces goes on behind the last one, except at home, where its own thread issues calls:
-    /// there it ends with what was moved so far.
+    /// Forwarded calls keep running at home. Unless home replies first, their threads reissue them with the same
+    /// sequence number. A split call continues after its last piece, except when migrating home, where the thread makes
+    /// its own calls: there it returns the bytes transferred so far.
     ///
     /// # Errors
-    /// When a thread is gone in an unexpected way.
+    /// Fails if a thread cannot be interrupted for an unexpected reason.
     pub fn freeze(&mut self, to_home: bool) -> Result<(), TraceError> {
         self.freezing = true;
         self.going_home = to_home;
@@ -92,7 +92,7 @@ impl Guest {
                     if let Some(process) = self.processes.get(&thread.pid) {
                         let restart = Answer::Return(RESTART_ALWAYS);
                         let_it_sleep(task.tid());
-                        // ENOENT: killed meanwhile; its end will be reported.
+                        // ENOENT means that the thread was killed. Its exit is reported separately.
                         let _ = seccomp::answer(process.listener.as_fd(), call.notification, restart);
                     }
                     thread.standing = Standing::Running(task);
@@ -104,24 +104,24 @@ impl Guest {
         Ok(())
     }
 
-    /// Whether its threads are to stand still, or do.
+    /// Returns whether a freeze is in progress or complete.
     #[must_use]
     pub fn is_freezing(&self) -> bool {
         self.freezing
     }
 
-    /// True when every thread was told to stand still, and does.
+    /// Returns whether a freeze was started and every thread has stopped.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         let is_still = |thread: &Thread| matches!(thread.standing, Standing::Still(_) | Standing::Lost);
         self.freezing && self.threads.values().all(is_still)
     }
 
-    /// A stop while the family is being frozen: the thread stays where it is.
+    /// Handles a stop during a freeze by keeping the thread stopped.
     pub(super) fn hold(&mut self, tid: u32, task: Stopped, event: Event) -> Standing {
         match backed_up(task, event, &mut self.signals) {
             Ok((task, held)) => {
-                // At a stop by the filter the kernel would make the call that the registers name.
+                // Not at a seccomp stop, where the kernel would execute the call that the registers specify.
                 let task = if event == Event::Seccomp { Ok(task) } else { self.back_in_call(tid, task) };
                 let Ok(task) = task else { return Standing::Lost };
                 let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
@@ -139,21 +139,21 @@ impl Guest {
         }
     }
 
-    /// The threads whose calls home has yet to answer, with their numbers, for logs.
+    /// Returns the TID and sequence number of each call that home has yet to reply to, for logs.
     #[must_use]
     pub fn unsettled(&self) -> Vec<(u32, u64)> {
         let threads = self.threads.iter().filter(|(_, thread)| thread.in_flight.is_some());
         threads.map(|(tid, thread)| (*tid, thread.seq)).collect()
     }
 
-    /// Where each thread stands, for logs.
+    /// Describes the state of each thread, for logs.
     #[must_use]
     pub fn standings(&self) -> Vec<String> {
         let all = self.threads.iter();
-        all.map(|(tid, thread)| format!("{tid} of {}: {:?}", thread.pid, thread.standing)).collect()
+        all.map(|(tid, thread)| format!("thread {tid} of process {}: {:?}", thread.pid, thread.standing)).collect()
     }
 
-    /// The threads of a frozen process, for whoever captures it.
+    /// Hands the threads of a frozen process over to the caller, for capturing.
     pub fn take_threads(&mut self, pid: u32) -> Option<Frozen> {
         let outer = self.processes.get(&pid)?.outer;
         let mut threads = Vec::new();
@@ -169,7 +169,7 @@ impl Guest {
         Some(Frozen { pid: outer, threads, waits: Waits::default() })
     }
 
-    /// They are back.
+    /// Takes back the threads that [`Guest::take_threads`] handed out.
     pub fn return_threads(&mut self, frozen: Frozen) {
         for FrozenThread { task, signal } in frozen.threads {
             let Some(tid) = self.by_outer.get(&task.tid()) else { continue };
@@ -180,7 +180,8 @@ impl Guest {
         }
     }
 
-    /// Adds to the image of a process what only its guest knows. From now on signals are for the next guest.
+    /// Adds the state that only the guest knows to a process image. Signals that arrive from now on belong to the next
+    /// guest.
     pub fn complete_image(&mut self, pid: u32, image: &mut ProcessImage) {
         self.captured = true;
         image.pid = pid;
@@ -190,7 +191,8 @@ impl Guest {
         image.threads.iter_mut().for_each(|seen| self.complete_thread(seen));
     }
 
-    /// Its id at home, and how far it is in its calls. One that is under way will be issued again under the number it has.
+    /// Adds a thread's TID at home and its call progress to its image. A call in flight is reissued with its current
+    /// sequence number.
     fn complete_thread(&self, seen: &mut ThreadImage) {
         let Some(&tid) = self.by_outer.get(&seen.tid) else { return };
         let Some(thread) = self.threads.get(&tid) else { return };
@@ -204,7 +206,8 @@ impl Guest {
         }
     }
 
-    /// What is still in a queue travels as home has told it. The move may yet be called off, so both are kept.
+    /// Replaces queued signals with the original `siginfo_t` from home. The lookup table is kept, because the migration
+    /// may still be aborted.
     fn as_told(&self, pending: &mut [Vec<u8>]) {
         for queued in pending {
             if let Some(told) = SigInfo::of(queued).and_then(|info| original(&self.signals, &info).copied()) {
@@ -213,7 +216,8 @@ impl Guest {
         }
     }
 
-    /// Lets a frozen family go on here after all. Calls in flight are issued again under their numbers.
+    /// Resumes a frozen family here after an aborted migration. Calls in flight are reissued with their sequence
+    /// numbers.
     pub fn thaw(&mut self) {
         self.freezing = false;
         self.pressure.thawed();
@@ -222,30 +226,30 @@ impl Guest {
         self.end_crashed();
         for thread in self.threads.values_mut() {
             if was_captured {
-                // Home may have taken the mask of the image, which can be a handler's.
+                // Home may have adopted the mask in the image, which can be that of a signal handler.
                 (thread.told_mask, thread.kept_at_home) = (None, 0);
             }
             thread.early_answer = None;
             if thread.in_flight.take().is_some() {
                 thread.seq -= 1;
             }
-            // A thread that is gone is reported.
+            // If the thread has died, its exit is reported separately.
             if let Standing::Still(task) = &thread.standing
                 && let Ok(Some(again)) = stay_interrupted(task)
             {
                 thread.again = Some(again);
             }
         }
-        // Home has told them all, and waits for an answer.
+        // Home has already sent these signals and is waiting for their acknowledgment.
         for (tid, number, info) in std::mem::take(&mut self.late_signals) {
             self.signal(tid, number, &info);
         }
-        // The kernel says anew which of them job control keeps.
+        // Resume into another stop, so that the kernel reports again which threads are stopped by job control.
         self.start_with(|task| running(task.resume_to_stop()));
     }
 }
 
-/// Asks a thread to stop; one that is gone will be reported.
+/// Requests a thread to stop. A dead thread is not an error, because its exit is reported separately.
 fn interrupt(task: &Running) -> Result<(), TraceError> {
     match task.interrupt() {
         Err(TraceError::Died(_)) => Ok(()),
@@ -253,7 +257,8 @@ fn interrupt(task: &Running) -> Result<(), TraceError> {
     }
 }
 
-/// A thread that was to go on with a restart block at home makes its call again here, for what is left of its time there.
+/// Makes a thread that was to resume from its restart block at home reissue the call from here, with the timeout that
+/// remains at home.
 fn stay_interrupted(task: &Stopped) -> Result<Option<Again>, TraceError> {
     let registers = task.registers()?;
     if registers.rax.cast_signed() != RESTART_BLOCK || !rest::is_at_home(registers.orig_rax) {
@@ -264,19 +269,19 @@ fn stay_interrupted(task: &Stopped) -> Result<Option<Again>, TraceError> {
     Ok(Again::of(&interrupted, Rest::AtHome, 0))
 }
 
-/// Whether calls in pieces are under way.
+/// Whether split calls are in progress, and of which kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transfers {
-    /// None.
+    /// No split call is in progress.
     None,
-    /// Some, and one of them may wait for a peer without end.
+    /// At least one is in progress, and it may block on a peer indefinitely.
     MayBlock,
-    /// Some, and one of them of a file, which ends by itself.
+    /// At least one is on a regular file, and so will finish by itself.
     Unblocked,
 }
 
-/// A thread that stopped before a filtered call stands before its `syscall` instruction again; a signal that was about
-/// to be delivered is kept, in its true form.
+/// Prepares a stopped thread for capture. One in a seccomp stop is rewound to its `syscall` instruction. A signal that
+/// was about to be delivered is returned with its original `siginfo_t`.
 fn backed_up(
     task: Stopped,
     event: Event,

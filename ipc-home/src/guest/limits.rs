@@ -1,4 +1,4 @@
-//! The limits on the memory of the program, which holds them at home: here they hold for its bodies.
+//! Applies the program's memory resource limits, which are set at home, to its bodies.
 
 use migration::process::limits::{Limit, Limits};
 use migration::process::tracee::Running;
@@ -10,28 +10,29 @@ use super::state::{Standing, Waiting};
 use crate::syscall::marshal::Memory;
 
 impl Guest {
-    /// A process is about to become a body, with the limits that home has told; a new program keeps those of the former one.
+    /// Applies the limits received from home to a process that is about to become a body. After an exec the previous
+    /// program's limits are kept.
     pub fn limit(&mut self, pid: u32, outer: u32, told: Option<Limits>) {
         self.limits.extend(told.map(|limits| (pid, limits)));
         self.impose_limits(pid, outer);
     }
 
-    /// Has them hold for the body of a process.
+    /// Applies the stored limits to the body of a process.
     fn impose_limits(&self, pid: u32, outer: u32) {
         let imposed = self.limits.get(&pid).map_or(Ok(()), |limits| limits.impose(outer));
         if let Err(error) = imposed {
-            tracing::warn!(pid, %error, "the limits on its memory do not hold here");
+            tracing::warn!(pid, %error, "cannot apply the process's memory limits on this guest");
         }
     }
 
-    /// A child has those of its parent.
+    /// Copies a parent's limits to its new child.
     pub(super) fn inherit_limits(&mut self, parent: u32, child: u32) {
         if let Some(limits) = self.limits.get(&parent).copied() {
             self.limits.insert(child, limits);
         }
     }
 
-    /// Home has done what this call asks: if that was to set a limit, it holds here, too.
+    /// If a call that succeeded at home has set a resource limit, applies the limit here too.
     pub(super) fn was_limited(&mut self, tid: u32, nr: u32, args: &[u64; 6]) {
         let (whose, resource, new) = match i64::from(nr) {
             libc::SYS_setrlimit => (0, args[0], args[1]),
@@ -59,7 +60,8 @@ impl Guest {
         }
     }
 
-    /// A call that locks memory: where less may be locked than at home, and this is more, only home can tell what comes of it.
+    /// Handles a call that locks memory. If it exceeds this guest's limit and home's limit is higher, the family comes
+    /// home for it.
     pub(super) fn lock_memory(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
         let fits = |guest: &Guest| {
             let pid = guest.threads.get(&tid)?.pid;

@@ -1,7 +1,7 @@
-//! File mappings made while away: addresses are the guest's, pages are home's.
+//! File mappings that are created on a guest: the guest chooses the address, and home supplies the pages.
 //!
-//! The body takes anonymous memory at an address that its own kernel finds; home maps the file at the same address in
-//! the deputy; the pages are fetched when they are touched.
+//! The body maps anonymous memory at an address that the local kernel chooses. Home maps the file at the same address
+//! in the deputy, and the pages are fetched on first access.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -25,7 +25,8 @@ use super::{Guest, running, waits};
 use crate::protocol::{FromBody, SharedPart};
 
 impl Guest {
-    /// A thread stands before an `mmap` of a file, or of memory that may replace one or would tie the body to this guest.
+    /// Handles a thread stopped before an `mmap` of a file, or of anonymous memory that may replace a file mapping or
+    /// prevent migration.
     pub(super) fn map_file(&mut self, tid: u32, task: Stopped, registers: &Registers) -> Standing {
         let args = registers.arguments();
         let [addr, length, protection, flags, ..] = args;
@@ -41,10 +42,10 @@ impl Guest {
                 .map_or(Standing::Lost, |task| Standing::Mapping(task, args));
         }
         if flags & FIXED != 0 && flags & FIXED_NOREPLACE != FIXED_NOREPLACE {
-            // What is there now must stay if home refuses, so home goes first.
+            // The existing mapping must survive if home refuses, so map at home first.
             return self.map_at_home(tid, task, addr, length, args, false);
         }
-        // The body's own kernel finds the place.
+        // Let the local kernel choose the address.
         let anonymous =
             Registers { r10: flags & !TYPE | PRIVATE | ANONYMOUS, r8: u64::MAX, r9: 0, ..*registers };
         if task.set_registers(&anonymous).is_err() {
@@ -53,7 +54,7 @@ impl Guest {
         task.resume(Resume::Syscall, 0).map_or(Standing::Lost, |task| Standing::Mapping(task, args))
     }
 
-    /// The body's kernel has given addresses (or not).
+    /// Handles the completion of the local `mmap`, which has chosen an address or failed.
     pub(super) fn mapped_here(&mut self, tid: u32, task: Stopped, args: [u64; 6], event: Event) -> Standing {
         if event != Event::Syscall {
             return task
@@ -62,16 +63,17 @@ impl Guest {
         }
         let Ok(registers) = task.registers() else { return Standing::Lost };
         let [_, length, _, flags, fd, offset] = args;
-        // The argument registers must not show what was done to them.
+        // Restore the argument registers, so that the program does not see the changes.
         let restored = Registers { r10: flags, r8: fd, r9: offset, ..registers };
         if task.set_registers(&restored).is_err() {
             return Standing::Lost;
         }
         match registers.rax.cast_signed() {
-            // An earlier home may recall the family for the descriptor alone.
+            // Do not ask an older home to check the descriptor, because it may recall the family for that.
             ..0 if flags & ANONYMOUS != 0 || !self.terms.unmaps => running(task.resume(Resume::Cont, 0)),
             failure @ ..0 => {
-                // A bad descriptor takes precedence over other errors. Without a length home maps nothing.
+                // EBADF takes precedence over other errors, so have home check the descriptor. With a zero length it
+                // maps nothing.
                 self.send_map(tid, [0, 0, 0, PRIVATE | FIXED, fd, offset]);
                 waits(task, Trapped::Unmappable(failure))
             }
@@ -107,7 +109,7 @@ impl Guest {
         self.send(tid, FromBody::MapFile { seq, args }, Bytes::new());
     }
 
-    /// Home has mapped the file (or not).
+    /// Handles home's reply to a request to map a file.
     pub(super) fn mapped_at_home(
         &mut self,
         tid: u32,
@@ -129,22 +131,23 @@ impl Guest {
             return Standing::Lost;
         };
         let done = if refused {
-            remote.must("giving addresses back", libc::SYS_munmap, [addr, length, 0, 0, 0, 0])
+            remote.must("unmapping the reserved addresses", libc::SYS_munmap, [addr, length, 0, 0, 0, 0])
         } else if at_exit {
             Ok(addr)
         } else {
             let flags = PRIVATE | ANONYMOUS | FIXED;
-            remote.must("mapping", libc::SYS_mmap, [addr, length, registers.rdx, flags, u64::MAX, 0])
+            remote.must("mapping memory for a file", libc::SYS_mmap, [addr, length, registers.rdx, flags, u64::MAX, 0])
         };
         let is_read_only = registers.r10 & SHARED != 0 && registers.rdx & WRITE == 0;
         let watched = refused
             || done.is_ok()
                 && self.watch(tid, addr, length)
                 && self.note_file_mapping(tid, &mut remote, addr..addr + length, is_read_only);
-        // Whoever reads the body's memory for a move may have read here a moment ago, and that leaves pages of zeros.
+        // A migration may just have read this range of the body, which leaves zero pages that would hide the file's
+        // content.
         let clean = match &done {
             Ok(_) if !refused => {
-                remote.must("beginning without pages", libc::SYS_madvise, [addr, length, DROP, 0, 0, 0])
+                remote.must("discarding the pages of a new file mapping", libc::SYS_madvise, [addr, length, DROP, 0, 0, 0])
             }
             _ => done,
         };
@@ -158,7 +161,7 @@ impl Guest {
         skip(task, &registers, result)
     }
 
-    /// Home has made memory that others can have, too: here it is the family's.
+    /// Maps the family's local copy of a shared memory object that home has just mapped.
     fn share(
         &mut self,
         tid: u32,
@@ -179,8 +182,8 @@ impl Guest {
             pages.try_for_each(|(at, page)| all.file().write_all_at(page, place.start + at))
         });
         if let Err(error) = room {
-            tracing::warn!(tid, %error, "no room for shared memory");
-            let need = ("more shared memory than its guest gives", libc::ENOMEM);
+            tracing::warn!(tid, %error, "cannot allocate shared memory on this guest");
+            let need = ("more shared memory than its guest allows", libc::ENOMEM);
             return self.map_itself(tid, task, at_exit.then_some((start, length)), need);
         }
         let mapped = Remote::trapping(&waiter, task, self.foothold.code()).and_then(|mut remote| {
@@ -199,18 +202,18 @@ impl Guest {
         }
     }
 
-    /// The numbers of the shared memory that any process has mapped; `None` while that cannot be told for sure.
+    /// Returns the IDs of the shared memory objects that any process has mapped, or `None` while that is uncertain.
     #[must_use]
     pub fn mapped_memory(&self) -> Option<HashSet<u64>> {
         let mut mapped = HashSet::new();
         for process in self.processes.values() {
             mapped.extend(process.shared.mapped_in(process.outer).ok()?);
         }
-        // A child may have what its parent has unmapped since.
+        // A child that is being created may have a mapping that its parent has since removed.
         (!self.gives_birth()).then_some(mapped)
     }
 
-    /// Whether some of these addresses are mapped at home, too: pages of a file, or memory that others may share.
+    /// Returns whether part of this range is also mapped at home, as a file or as shared memory.
     pub(super) fn touches_home(&mut self, tid: u32, start: u64, length: u64) -> bool {
         let Some(pid) = self.threads.get(&tid).map(|thread| thread.pid) else { return false };
         let Some(process) = self.processes.get_mut(&pid) else { return false };
@@ -220,7 +223,7 @@ impl Guest {
         if !touches(&process.from_home) && !touches(&process.sharing) {
             return false;
         }
-        // What is known may be out of date.
+        // The cached ranges may be out of date, so read the current layout.
         let side = process.side(self.foothold);
         if let Ok((layout, _)) = layout::read(process.outer, &side) {
             let home = layout.vmas.iter().filter(|vma| vma.backing == Backing::Home);
@@ -245,14 +248,14 @@ impl Guest {
         self.answer(tid, task, call.notification, Answer::Continue)
     }
 
-    /// From now on, missing pages of this range are asked of home.
+    /// Registers a range with the userfaultfd, so that its missing pages are fetched from home.
     fn watch(&mut self, tid: u32, addr: u64, length: u64) -> bool {
         let Some(pid) = self.threads.get(&tid).map(|thread| thread.pid) else { return false };
         let Some(process) = self.processes.get_mut(&pid) else { return false };
         process.from_home.push(addr..addr + length);
         process.fetches.invalidate(addr..addr + length);
         let watched = uffd::register(process.reports.uffd(), addr, length, Watch::MissingAndWrites)
-            .inspect_err(|errno| tracing::error!(pid, addr, length, %errno, "a mapping cannot be watched"))
+            .inspect_err(|errno| tracing::error!(pid, addr, length, %errno, "cannot register a mapping with the userfaultfd"))
             .is_ok();
         process.written.renew(addr..addr + length);
         watched
@@ -268,7 +271,8 @@ fn is_unmapped(outer: u32, range: &Range<u64>) -> bool {
     !maps.iter().any(|map| map.start < range.end && range.start < map.end)
 }
 
-/// What a body must not map at a guest: its name for `homing why`, and the errno for whoever may not come home for it.
+/// Checks for a mapping that a body must not create on a guest. Returns its description for `homing why`, and the errno
+/// if the program may not come home.
 fn tie(protection: u64, flags: u64, may_share: bool) -> Option<(&'static str, i32)> {
     let (anonymous, shared) = (flags & ANONYMOUS != 0, flags & SHARED != 0);
     if anonymous && shared && may_share && flags & HUGE == 0 {
@@ -278,7 +282,7 @@ fn tie(protection: u64, flags: u64, may_share: bool) -> Option<(&'static str, i3
     } else if shared && protection & WRITE != 0 && !may_share {
         Some(("mmap of a shared writable file", libc::ENOSYS))
     } else if anonymous && flags & HUGE != 0 {
-        // What a pool without free pages says; programs have an answer to that.
+        // ENOMEM is what an exhausted hugetlb pool returns, so programs handle it.
         Some(("mmap of huge pages", libc::ENOMEM))
     } else {
         None

@@ -1,8 +1,9 @@
-//! Signal masks and actions: set here, and mirrored at home, whose kernel chooses what becomes of a signal.
+//! Signal masks and actions are set on the guest and mirrored at home, whose kernel decides how each signal is handled.
 //!
-//! Home is not told what a handler blocks, so real-time signals that come faster than they are handled would pile up here, where no
-//! sender is told of a full queue and a move has no room for them. Their number is then *kept at home*: it is in the mask there until
-//! none of them waits here. That delays no handler, since the thread blocks that number whenever it runs while one waits.
+//! Home does not know what a running handler blocks. Real-time signals that arrive faster than they are handled would
+//! therefore pile up on the guest, where senders get no queue-full error and a migration has no space for them. Such a
+//! signal is then *blocked at home*: it is added to the mask there until no instance is pending here. This delays no
+//! handler, because the thread blocks that signal anyway whenever it runs while one is pending.
 
 use bytes::Bytes;
 use migration::process::tracee::Running;
@@ -31,7 +32,7 @@ impl Guest {
         Some(action)
     }
 
-    /// A signal from home waits here.
+    /// Records that a signal from home was queued here, and blocks it at home if the real-time backlog is too long.
     pub(super) fn was_queued(&mut self, tid: u32, number: i32) {
         let Some(thread) = self.threads.get_mut(&tid).filter(|_| is_in(REAL_TIME, number)) else { return };
         thread.backlog += 1;
@@ -42,14 +43,15 @@ impl Guest {
         }
     }
 
-    /// One waits no longer.
+    /// Records that a queued signal has been delivered.
     pub(super) fn was_taken(&mut self, tid: u32, number: i32) {
         if let Some(thread) = self.threads.get_mut(&tid).filter(|_| is_in(REAL_TIME, number)) {
             thread.backlog = thread.backlog.saturating_sub(1);
         }
     }
 
-    /// None of this number waits for any thread of the process, and no handler will end for it.
+    /// Unblocks a signal at home after its pending instances were discarded by `SIG_IGN`, since no handler return will
+    /// do that.
     fn was_discarded(&mut self, tid: u32, number: i32) {
         let Some(pid) = self.threads.get(&tid).filter(|_| is_in(REAL_TIME, number)).map(|thread| thread.pid)
         else {
@@ -63,19 +65,19 @@ impl Guest {
         }
     }
 
-    /// A thread gets this mask. True if home may have signals for it that it has not let through so far.
+    /// Mirrors a thread's new signal mask. Returns true if it unblocks signals that home may have pending.
     pub(super) fn mirror_mask(&mut self, tid: u32, mask: u64) -> bool {
         let Some(thread) = self.threads.get(&tid) else { return false };
         let mut kept = thread.kept_at_home;
         if kept != 0 {
-            // Another thread may take what waits for the process.
+            // In a multithreaded process, another thread may take a process-directed signal.
             let here = signals(thread.outer);
             kept &= if self.thread_count(thread.pid) == 1 { here.waiting() } else { here.for_thread };
         }
         self.tell_mask(tid, mask, kept)
     }
 
-    /// Tells home a thread's mask, unless that knows it. Returns as [`Guest::mirror_mask`].
+    /// Sends a thread's mask to home if it has changed. Returns the same as [`Guest::mirror_mask`].
     fn tell_mask(&mut self, tid: u32, mask: u64, kept: u64) -> bool {
         let Some(thread) = self.threads.get_mut(&tid) else { return false };
         let (former, present) = (thread.told_mask.map(|told| told | thread.kept_at_home), mask | kept);
@@ -89,7 +91,8 @@ impl Guest {
         former.is_none_or(|former| former & !present != 0)
     }
 
-    /// A mask that only grows is mirrored on the way; one that lets signals in waits until home has said which.
+    /// Handles `rt_sigprocmask`. A mask that only blocks more is mirrored asynchronously. One that unblocks signals
+    /// waits until home has forwarded the pending ones.
     pub(super) fn change_mask(&mut self, tid: u32, task: Running, call: Waiting) -> Standing {
         let id = call.notification;
         let [how, set, _, size, ..] = call.args;
@@ -124,26 +127,28 @@ impl Guest {
         Standing::Waiting(task, Waiting { kind: Kind::Synced, ..call })
     }
 
-    /// Any call will do: it ends with a restart code for as long as a signal comes before it.
+    /// Makes home forward the thread's pending signals, by sending a harmless call. It returns a restart code as long
+    /// as a signal precedes it.
     pub(super) fn ask_for_signals(&mut self, tid: u32) {
         self.ask(tid, Request::plain(libc::SYS_getppid, [0; 6]), Bytes::new(), Issue::First);
     }
 
-    /// Whether a signal that this mask lets through waits for the thread here.
+    /// Returns whether the thread has a locally pending signal that `mask` does not block.
     pub(super) fn has_pending(&self, tid: u32, mask: u64) -> bool {
         self.threads.get(&tid).is_some_and(|thread| signals(thread.outer).waiting() & !mask != 0)
     }
 }
 
-/// Whether a signal waits for a thread that does not block it.
+/// Returns whether the thread has a pending signal that it does not block.
 pub(super) fn is_due_a_signal(outer: u32) -> bool {
     signals(outer).is_due()
 }
 
-/// A thread that is gone has none.
+/// Reads the signal state of a thread. It is empty if the thread has exited.
 fn signals(outer: u32) -> Signals {
     procfs::signals(outer).unwrap_or_default()
 }
 
-/// Real-time signals that wait here for one thread, beside those that home has sent before it hears of that.
+/// Number of pending real-time signals per thread at which home starts to block them. Signals already in flight come on
+/// top.
 const BACKLOG_MAX: usize = 64;

@@ -1,4 +1,5 @@
-//! The memory of a body as its calls see it, where pages may still be at home.
+//! Access to a body's memory on behalf of its system calls, taking into account pages that have not been fetched from
+//! home yet.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -15,7 +16,7 @@ use super::protection::{self, Access};
 use super::state::{BodyProcess, Kind, Standing, Trapped};
 use crate::syscall::marshal::{Fault, Memory};
 
-/// A view of a body's memory that notes the first page which must be fetched before it can be read.
+/// An accessor for a body's memory that records the first page that must be fetched.
 #[derive(Debug)]
 pub(super) struct View<'a> {
     outer: u32,
@@ -40,12 +41,12 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The page that was missing, if one was.
+    /// Returns the page that an access found missing, if any.
     pub(super) fn missing(&self) -> Option<u64> {
         self.missing.get()
     }
 
-    /// Writes as the kernel would for the program: not into a file's pages that it may only read.
+    /// Writes as the kernel would for the program, which fails for read-only file pages.
     pub(super) fn store(&self, addr: u64, data: &[u8]) -> Result<(), Fault> {
         let len = data.len() as u64;
         if self.is_from_home(addr, addr.saturating_add(len)) && self.room(addr, len)? < len {
@@ -58,15 +59,16 @@ impl<'a> View<'a> {
         self.from_home.iter().any(|range| range.start < end && start < range.end)
     }
 
-    /// The end of the leading part of a range that the program's mappings open to this access.
+    /// Returns the end of the longest prefix of `range` that the program's mappings permit this access to.
     fn allowed_end(&self, range: Range<u64>, access: Access) -> u64 {
         protection::query(self.maps, range.clone(), access)
             .or_else(|| protection::scan(self.outer, range.clone(), access))
             .unwrap_or(range.end)
     }
 
-    /// How far the program can write. Before Linux 6.11 it is too slow to find that out for every output: memory that is written
-    /// with `process_vm_writev`, which checks by itself, then counts as writable if its first byte is readable.
+    /// Returns the end of the writable prefix of a range. Before Linux 6.11 an exact check of every output is too slow.
+    /// Memory that is written with `process_vm_writev`, which checks permissions itself, then counts as writable if its
+    /// first byte is readable.
     fn writable_end(&self, start: u64, end: u64) -> u64 {
         if self.is_from_home(start, end) {
             return self.allowed_end(start..end, Access::Write);
@@ -75,7 +77,7 @@ impl<'a> View<'a> {
             .unwrap_or_else(|| if self.read(start, &mut [0]).is_ok() { end } else { start })
     }
 
-    /// The first page of a range that cannot be read.
+    /// Returns the first page in the range that cannot be read.
     fn first_absent(&self, start: u64, end: u64) -> Option<u64> {
         let mut byte = [0];
         let mut at = start;
@@ -102,14 +104,15 @@ impl<'a> View<'a> {
 impl Memory for View<'_> {
     fn read(&self, addr: u64, buf: &mut [u8]) -> Result<(), Fault> {
         let end = addr.checked_add(buf.len() as u64).ok_or(Fault { addr })?;
-        // This fails for memory that is only writable, which the program's own call could read.
+        // This fails for write-only memory, although the program's own call could read it, so fall through on an error.
         if !self.is_from_home(addr, end) && procvm::read(self.outer, addr, buf).is_ok() {
             return Ok(());
         }
         if self.allowed_end(addr..end, Access::Read) < end {
             return Err(Fault { addr });
         }
-        // This way never waits for a missing page: it fails with EIO, where the other one would wait for us.
+        // /proc/PID/mem fails with EIO on a missing page, whereas process_vm_readv would block until this warden
+        // supplies it.
         self.file.read_exact_at(buf, addr).map_err(|_| self.absent(addr, buf.len()))
     }
 
@@ -117,7 +120,7 @@ impl Memory for View<'_> {
         let Some(end) = addr.checked_add(len) else { return Ok(0) };
         let end = self.writable_end(addr, end).min(end);
         let end = protection::first_guard(self.pagemap, addr..end).map_or(end, |guard| guard.max(addr));
-        // What comes back is written without waiting, so all pages must be there before.
+        // The reply is written without waiting for pages, so all of them must be present beforehand.
         if self.is_from_home(addr, end)
             && let Some(page) = self.first_absent(addr, end)
         {
@@ -143,10 +146,11 @@ impl Memory for View<'_> {
             return self.write(addr, part).and(Err(Fault { addr }));
         }
         if !kernel::tracks_writes() {
-            // This way does not wait either for a page that is protected: it would fail.
+            // A write through /proc/PID/mem fails on a write-protected page instead of waiting, so remove the
+            // protection.
             let mut page = addr & !(PAGE - 1);
             while page < end {
-                // Of a mapping that is not watched nothing is protected.
+                // This fails for an unregistered mapping, which has no protected pages anyway.
                 let _ = uffd::protect(self.uffd, page, PAGE, false);
                 page += PAGE;
             }
@@ -156,24 +160,24 @@ impl Memory for View<'_> {
 }
 
 impl Guest {
-    /// Reads what the kernel reports about a process's memory, in its order.
+    /// Handles the pending userfaultfd events of a process, in order.
     pub fn serve(&mut self, pid: u32) {
         while let Some(process) = self.processes.get_mut(&pid) {
             match process.reports.next() {
                 Ok(Some(uffd::Event::Missing(addr))) => self.faulted(pid, addr),
                 Ok(Some(uffd::Event::Fork(raw))) => process.forked_uffd = Some(uffd::adopt(raw)),
-                // Only where the kernel tracks writes by itself, and then it does not report them.
+                // These events reach this point only with asynchronous write tracking, which never generates them.
                 Ok(Some(uffd::Event::Protected(_))) => {}
                 Ok(Some(uffd::Event::Other(kind))) => {
-                    tracing::warn!(pid, kind, "a report that was not asked for")
+                    tracing::warn!(pid, kind, "unexpected userfaultfd event")
                 }
                 Ok(None) => return,
-                Err(errno) => return tracing::debug!(pid, %errno, "no more reports about this memory"),
+                Err(errno) => return tracing::debug!(pid, %errno, "cannot read userfaultfd events"),
             }
         }
     }
 
-    /// A body thread, or a call of one, waits for a page.
+    /// Requests a missing page from home for a body thread or one of its calls.
     pub(super) fn missing(&mut self, pid: u32, addr: u64) {
         let Some(process) = self.processes.get_mut(&pid) else { return };
         let page = addr & !(PAGE - 1);
@@ -182,7 +186,8 @@ impl Guest {
             let _ = uffd::wake(process.reports.uffd(), page, PAGE);
             return;
         };
-        // Around the page: what is near will be needed soon, and one round trip costs more than fifteen pages.
+        // Fetch the surrounding pages too. They are likely to be needed soon, and a round trip costs more than 15 extra
+        // pages.
         let start = (page & !(AROUND_BYTES - 1)).max(range.start);
         let end = ((page & !(AROUND_BYTES - 1)) + AROUND_BYTES).min(range.end);
         if !process.fetches.begin(start..end) {
@@ -192,7 +197,7 @@ impl Guest {
         self.effects.push_back(Effect::Fetch { pid, start, pages });
     }
 
-    /// Pages that home has sent.
+    /// Installs pages that home has sent, and retries the calls that were waiting for them.
     pub fn fetched(&mut self, pid: u32, start: u64, data: &[u8]) {
         let Some(process) = self.processes.get_mut(&pid) else { return };
         let Some(end) = start.checked_add(data.len() as u64) else { return };
@@ -202,8 +207,8 @@ impl Guest {
         let mut pages = data.chunks_exact(PAGE_BYTES).zip((start..).step_by(PAGE_BYTES)).peekable();
         while let Some(&(page, addr)) = pages.peek() {
             let Some(process) = self.processes.get(&pid) else { return };
-            // A page that is there already or unmapped, or that belonged to a former mapping of these addresses, is
-            // not put in place: whoever waits is woken and asks again if it has to.
+            // Skip a page that is already present, is unmapped, or belonged to an earlier mapping at this address.
+            // Waiting threads are woken and fault again if necessary.
             let mut copied = Ok(());
             let supplied = !outdated
                 && process.written.supply(addr..addr + PAGE, || {
@@ -214,7 +219,7 @@ impl Guest {
                     copied.is_ok()
                 });
             if copied == Err(Errno(libc::EAGAIN)) {
-                // The process forks, and waits for us to read that.
+                // The process is forking and is blocked until we read the fork event.
                 self.serve(pid);
                 continue;
             }
@@ -230,7 +235,7 @@ impl Guest {
         self.retry(pid, start, awaited_end);
     }
 
-    /// Calls whose arguments were on one of these pages.
+    /// Retries the calls whose arguments are on one of these pages.
     fn retry(&mut self, pid: u32, start: u64, end: u64) {
         let waiting: Vec<u32> = self
             .threads
@@ -253,7 +258,7 @@ impl Guest {
     }
 }
 
-/// Whether the kernel would report this page as missing, or has nothing mapped there.
+/// Returns whether the kernel would report this page as missing, or has nothing mapped there.
 ///
 /// `UFFDIO_COPY` alone does not tell: it also fills untouched anonymous memory that a migration has registered to track writes,
 /// and such memory may have replaced a file mapping. Through `/proc/PID/mem` it reads as zeros, whereas a missing page fails.
@@ -261,5 +266,5 @@ fn lacks_page(memory: &File, page: u64) -> bool {
     memory.read_exact_at(&mut [0], page).is_err()
 }
 
-/// 16 pages: 2.1 times the time of one for 16 times the data, measured.
+/// Size of the aligned block that is fetched on a fault. 16 pages take only about twice as long as one.
 const AROUND_BYTES: u64 = 16 * PAGE;

@@ -1,4 +1,4 @@
-//! The bodies of a family at a guest node: their trapped calls go home, home's answers and signals come in.
+//! The bodies of a family on a guest. Their trapped system calls are forwarded home, and replies and signals come back.
 //!
 //! ```text
 //!                 notification                   Return
@@ -6,11 +6,10 @@
 //!      │  filter stop (clone, exec, exit, file mmap)             ▲
 //!      └──────────▶ Trapped ── message home ── Return, resume ───┘
 //! ```
-//! A waiting thread can be woken by nothing but its answer or SIGKILL, so every signal comes before the answer of the
-//! call that it interrupts, and home alone decides which call that is.
+//! Only the reply or SIGKILL can wake a waiting thread. Every signal therefore arrives before the reply to the call
+//! that it interrupts, and only home decides which call that is.
 //!
-//! Nothing here waits for the network: each method does what can be done now and leaves what there is to say in
-//! [`Guest::take`].
+//! No method blocks on the network. Each does what is possible now and queues its outputs for [`Guest::next_effect`].
 
 mod accounts;
 mod answers;
@@ -80,9 +79,9 @@ pub struct Guest {
     waiter: Rc<Waiter>,
     processes: BTreeMap<u32, BodyProcess>,
     threads: HashMap<u32, Thread>,
-    /// From the thread id that the warden sees to the one at home.
+    /// Maps a TID in the warden's PID namespace to the TID at home.
     by_outer: HashMap<u32, u32>,
-    /// New tasks whose first stop came before their parent's event.
+    /// New tasks whose first stop was reported before their parent's clone event.
     early: HashSet<u32>,
     effects: VecDeque<Effect>,
     refused: BTreeMap<&'static str, u64>,
@@ -90,33 +89,33 @@ pub struct Guest {
     call_bytes: u64,
     births: u64,
     cookies: i32,
-    /// Processes whose deputy was gone before home's answer to their birth was here.
+    /// Processes whose deputy exited before home's reply to their clone arrived.
     stillborn: HashSet<u32>,
-    /// Every thread that stops stays so.
+    /// A freeze is in progress: every thread that stops is kept stopped.
     freezing: bool,
-    /// The family's image is on its way: what comes now is for the next guest.
+    /// The family's image has been captured, so new signals belong to the next guest.
     captured: bool,
-    /// Signals from home that came since: thread, number and `siginfo_t`.
+    /// Signals from home that arrived after the capture: TID, sequence number and `siginfo_t`.
     late_signals: Vec<(u32, u64, Vec<u8>)>,
-    /// It goes home from here.
+    /// The current freeze is for a migration home.
     going_home: bool,
-    /// The accounts of bodies that have ended here, until somebody has waited for them at home.
+    /// CPU accounts of bodies that have exited here, kept until their parent has waited for them at home.
     closed: HashMap<u32, Account>,
     cpu_time: cpu_time::CpuTime,
-    /// By pid.
+    /// Fatal signals awaiting delivery, by PID.
     crashes: HashMap<u32, crashes::Crash>,
-    /// On the memory of each process, by pid: a new program keeps those of the former one.
+    /// Memory limits by PID. They are kept across an exec.
     limits: HashMap<u32, Limits>,
     terms: Terms,
     direct: direct::Direct,
     pressure: pressure::Pressure,
-    /// Home was asked to take the family back since it began to run.
+    /// A request to come home has been sent since the family last started running.
     has_asked_home: bool,
     signals: HashMap<i32, migration::sys::ptrace::SigInfo>,
 }
 
 impl Guest {
-    /// A family without processes, at the warden with this key.
+    /// Creates a family with no processes yet. `key` identifies this warden.
     #[must_use]
     pub fn new(foothold: Foothold, waiter: Rc<Waiter>, terms: Terms, key: KeyHash) -> Guest {
         Guest {
@@ -149,7 +148,7 @@ impl Guest {
         }
     }
 
-    /// Takes in a rebuilt process; it stands still until [`Guest::start`].
+    /// Adds a restored process. It stays stopped until [`Guest::start`].
     pub fn adopt(&mut self, body: Body, image: &ProcessImage) {
         let pid = body.vessel.pid;
         let home = image.layout.vmas.iter().filter(|vma| vma.backing == Backing::Home);
@@ -199,7 +198,7 @@ impl Guest {
         }
     }
 
-    /// Lets every thread that stands still run.
+    /// Resumes every stopped thread.
     pub fn start(&mut self) {
         self.start_with(|task| running(task.resume(Resume::Cont, 0)));
     }
@@ -213,7 +212,7 @@ impl Guest {
             {
                 let standing = match thread.held_signal.take().filter(|info| !info.is_fault()) {
                     Some(info) => {
-                        // It may stand at another stop by now, which says nothing of the signal.
+                        // The thread may be in a different stop by now, which does not carry the signal's information.
                         let _ = task.set_signal_info(&info);
                         self.settle(tid, task, info.signo())
                     }
@@ -224,7 +223,7 @@ impl Guest {
         }
     }
 
-    /// The processes by their pid at home.
+    /// Returns the processes by their PID at home.
     #[must_use]
     pub fn processes(&self) -> &BTreeMap<u32, BodyProcess> {
         &self.processes
@@ -236,44 +235,44 @@ impl Guest {
         self.threads.len()
     }
 
-    /// Threads of one process.
+    /// Returns the number of threads in one process.
     #[must_use]
     pub fn thread_count(&self, pid: u32) -> usize {
         self.threads.values().filter(|thread| thread.pid == pid).count()
     }
 
-    /// Calls that were refused because only home could have made them, and the program could not come, by name.
+    /// Returns, by name, the number of calls that failed because they needed home and the program could not come home.
     #[must_use]
     pub fn refused(&self) -> &BTreeMap<&'static str, u64> {
         &self.refused
     }
 
-    /// Calls forwarded, and their payload bytes both ways.
+    /// Returns the number of forwarded calls and their payload bytes in both directions.
     #[must_use]
     pub fn traffic(&self) -> (u64, u64) {
         (self.calls, self.call_bytes)
     }
 
-    /// Ends a body at once: its deputy is gone, or it has a new program.
+    /// Kills a body, because its deputy has exited or has called exec.
     pub fn end(&mut self, pid: u32) {
         self.close_account(pid);
         if let Some(process) = self.processes.get_mut(&pid) {
             process.ending = true;
-            // A body that is gone already needs no end.
+            // This fails only if the body is already dead.
             let _ = pidfd::send_signal(process.pidfd.as_fd(), libc::SIGKILL);
         } else if self.gives_birth() {
-            // What home says of births comes on other streams and may be later.
+            // Home's reply to the clone uses another stream and may arrive later.
             self.stillborn.insert(pid);
         }
     }
 
-    /// Whether a process is on its way to its end.
+    /// Returns whether any process is exiting.
     #[must_use]
     pub fn is_ending(&self) -> bool {
         self.processes.values().any(|process| process.ending)
     }
 
-    /// A message of a shadow thread.
+    /// Handles a message from a shadow thread.
     pub fn message(&mut self, tid: u32, message: ToBody, tail: &Bytes) {
         let Some(thread) = self.threads.get(&tid) else { return };
         let outer = self.processes.get(&thread.pid).map(|process| process.outer);
@@ -299,7 +298,7 @@ impl Guest {
     }
 }
 
-/// A thread that was resumed, or is gone.
+/// Returns the state of a thread after an attempt to resume it: running, or lost.
 fn running(resumed: Result<Running, migration::process::tracee::TraceError>) -> Standing {
     resumed.map_or(Standing::Lost, Standing::Running)
 }
@@ -312,7 +311,7 @@ fn low_u32(word: u64) -> u32 {
     u32::try_from(word & 0xffff_ffff).unwrap_or(0)
 }
 
-/// A thread that waits for home at a filter stop.
+/// Returns the state of a thread that waits for home in a seccomp stop.
 fn waits(task: Stopped, what: Trapped) -> Standing {
     Standing::Trapped(task, what)
 }

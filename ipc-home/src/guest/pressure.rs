@@ -1,6 +1,7 @@
 //! Keeps the pages of mapped files from filling a family's memory: clean ones are dropped, and if that is not enough it comes home.
 //!
-//! At home the kernel reclaims such pages. Here they are anonymous memory, so it would kill the body instead.
+//! At home the kernel can reclaim such pages. On a guest they are anonymous memory, so the kernel would OOM-kill the
+//! body instead.
 
 use std::time::{Duration, Instant};
 
@@ -20,9 +21,10 @@ pub(super) struct Pressure {
     fetched: u64,
     /// The value of `fetched` at which to check again.
     next_check: u64,
-    /// The family has asked to come home for this.
+    /// The family has requested to come home because of memory pressure.
     is_high: bool,
-    /// Page faults that are not served meanwhile, since a return takes longer than filling the rest: pid and address.
+    /// Page faults (PID and address) that are deferred until then, because serving them would exhaust memory before the
+    /// migration completes.
     held: Vec<(u32, u64)>,
     dropping: Dropping,
 }
@@ -142,12 +144,12 @@ impl Guest {
         own_memory.map(|process| resident_bytes(process.outer)).sum()
     }
 
-    /// A thread has touched a missing page.
+    /// Handles a fault on a missing page, or defers it under memory pressure.
     pub(super) fn faulted(&mut self, pid: u32, addr: u64) {
         if self.holds_faults() { self.pressure.held.push((pid, addr)) } else { self.missing(pid, addr) }
     }
 
-    /// Serves the faults that were held, if they are in the way of a return by now.
+    /// Serves the deferred faults if they would now block the migration home.
     pub fn serve_held_faults(&mut self) {
         if !self.pressure.held.is_empty() && !self.holds_faults() {
             std::mem::take(&mut self.pressure.held)
@@ -156,18 +158,19 @@ impl Guest {
         }
     }
 
-    /// A thread that faults inside the kernel neither stops nor ends its call before it has its page.
+    /// Returns whether faults are deferred. They are not during a freeze or an unfinished operation, because a thread
+    /// that faults inside the kernel can neither stop nor finish its call without its page.
     fn holds_faults(&self) -> bool {
         self.pressure.is_high && self.has_asked_home && !self.freezing && !self.is_busy()
     }
 }
 
-/// Zero for a process that is gone.
+/// Returns the resident memory of a process, or zero if it has exited.
 fn resident_bytes(outer: u32) -> u64 {
     procfs::stat_field(outer, RESIDENT_PAGES_FIELD).unwrap_or(0) * PAGE
 }
 
-/// `rss` in proc(5)'s list for `stat`.
+/// Index of the `rss` field in `/proc/PID/stat` (proc(5)).
 const RESIDENT_PAGES_FIELD: usize = 24;
 
 /// A main thread that has exited before the others never stops.

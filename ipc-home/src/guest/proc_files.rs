@@ -11,19 +11,19 @@ use crate::protocol::{FileClass, FromBody};
 use crate::syscall::marshal::SLOT_BYTES;
 
 impl Guest {
-    /// Before a call goes home that may open a file about the memory of a body: tells home what the file must show, or returns
-    /// the name of one that only the program itself can open.
+    /// Prepares a call that may open a `/proc` file about a body's memory, by sending home the content that the file
+    /// must show. Returns a reason to come home if only the program itself can open the file.
     pub(super) fn prepare_proc_file(&mut self, tid: u32, nr: u32, image: &[u8]) -> Option<&'static str> {
         if !proc_files::opens(nr) || !self.terms.supplements || !self.can_come_home(tid) {
             return None;
         }
         let (path, own) =
             (CStr::from_bytes_until_nul(image).ok()?.to_str().ok()?, self.threads.get(&tid)?.pid);
-        // A mere name may lie in a directory that is open. Home sees what it is.
+        // A bare file name may be relative to an open /proc directory. Home checks what it really is.
         let (pid, name) = proc_files::parse(path, own).unwrap_or((own, path));
         let process = self.processes.get(&pid)?;
         if !mappings::NAMES.contains(&name) {
-            return (path != name && BY_PAGE.contains(&name)).then_some("what /proc tells of its pages");
+            return (path != name && BY_PAGE.contains(&name)).then_some("opening its pagemap, numa_maps or clear_refs in /proc");
         }
         let is_short = name == "maps";
         let source =
@@ -34,13 +34,14 @@ impl Guest {
         let text =
             if name == "smaps_rollup" { source } else { mappings::of_body(&source, &hidden, !is_short) };
         if text.len() > LIST_BYTES_MAX {
-            return Some("a long list of its mappings");
+            return Some("reading a /proc list of its mappings that is too long to send");
         }
         self.send(tid, FromBody::Mappings(pid), text.into());
         None
     }
 
-    /// Result and outputs of a read of counters, with those of the body; `None` for any other call.
+    /// Returns the result and outputs of a read of a `/proc` counter file, with the body's counters merged in. Returns
+    /// `None` for other calls.
     pub(super) fn with_counters(
         &self,
         nr: u32,
@@ -54,7 +55,7 @@ impl Guest {
         let of_body = procfs::text(format!("/proc/{}/{}", process.outer, counters.name())).ok()?;
         let mut text = counters.merged(of_deputy, &of_body, process.ticks_away())?;
         if i64::from(nr) == libc::SYS_pread64 && text.len() < of_deputy.len() {
-            // Whoever reads on behind it must find the end of home's file there.
+            // Pad the text, so that a following `pread` starts at the end of home's file.
             text.insert_str(text.rfind('\n')?, &" ".repeat(of_deputy.len() - text.len()));
         }
         let length = u32::try_from(text.len()).ok().filter(|length| u64::from(*length) <= args[2])?;
@@ -64,5 +65,5 @@ impl Guest {
 
 const BY_PAGE: [&str; 3] = ["pagemap", "numa_maps", "clear_refs"];
 
-/// Home keeps no more for one thread: some 10,000 lines of `maps`.
+/// Maximum size of a mapping list that home stores for one thread: about 10,000 lines of `maps`.
 const LIST_BYTES_MAX: usize = 2 * SLOT_BYTES as usize;

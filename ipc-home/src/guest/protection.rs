@@ -1,4 +1,5 @@
-//! The page protection of a body. `/proc/PID/mem` ignores it, so it is checked before each access that goes that way.
+//! Checks the page protection of a body. `/proc/PID/mem` ignores protection, so it is checked before each access
+//! through that file.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -8,7 +9,7 @@ use migration::procfs;
 use migration::sys::{kernel, pagemap, procmap};
 use migration::travel::pages::PAGE;
 
-/// What the kernel does with the memory of a call.
+/// How a system call accesses memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Access {
     Read,
@@ -26,7 +27,8 @@ impl Access {
     }
 }
 
-/// The end of the leading part of `range` that allows the access; `None` if the kernel lacks `PROCMAP_QUERY` (Linux 6.11).
+/// Returns the end of the longest prefix of `range` that allows the access, or `None` if the kernel lacks
+/// `PROCMAP_QUERY` (Linux 6.11).
 pub(super) fn query(maps: Option<&File>, range: Range<u64>, access: Access) -> Option<u64> {
     let maps = maps.filter(|_| kernel::tracks_writes())?;
     let mut at = range.start;
@@ -39,7 +41,7 @@ pub(super) fn query(maps: Option<&File>, range: Range<u64>, access: Access) -> O
     Some(range.end)
 }
 
-/// The same on any kernel, from the text of `/proc/PID/maps` up to the range. That is much slower.
+/// Like [`query`], but parses `/proc/PID/maps`, which works on any kernel and is much slower.
 pub(super) fn scan(pid: u32, range: Range<u64>, access: Access) -> Option<u64> {
     let lines = BufReader::new(File::open(format!("/proc/{pid}/maps")).ok()?).split(b'\n');
     let mut at = range.start;

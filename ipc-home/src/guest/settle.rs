@@ -1,5 +1,6 @@
-//! Calls that were under way at home when a move stopped their thread. Mostly the thread issues such a call again, and hears what
-//! has become of it. If a handler or a return home comes before that, home is asked for the end of the call instead.
+//! Resolves open calls: those that were in progress at home when a migration stopped their thread. Usually the thread
+//! reissues the call and receives its result. If a signal handler or a migration home comes first, home is asked to end
+//! the call and report its outcome.
 
 use bytes::Bytes;
 use migration::process::tracee::{Stopped, TraceError};
@@ -13,15 +14,16 @@ use crate::protocol::FromBody;
 use crate::syscall::classify::{classify, travels};
 use crate::syscall::marshal::{Memory, Plan, gather_piece};
 
-/// What the end of a call waits for.
+/// What is needed before an open call can be resolved.
 enum Awaited {
     Answer,
-    /// One that its outputs go to.
+    /// A page that the call's outputs are written to.
     Page(u64),
 }
 
 impl Guest {
-    /// A handler is about to run, whose calls would get the number and the answer of such a call.
+    /// Resolves the thread's open call, if any, and then delivers the signal. Otherwise the handler's first call would
+    /// reuse the open call's sequence number and get its reply.
     pub(super) fn settle(&mut self, tid: u32, task: Stopped, number: i32) -> Standing {
         let Ok(task) = self.back_in_call(tid, task) else { return Standing::Lost };
         match self.in_flight_at_home(tid, &task).and_then(|again| self.ask_for_end(tid, again)) {
@@ -31,8 +33,9 @@ impl Guest {
         }
     }
 
-    /// The family stands still to go home, where its threads would make such calls a second time: one may have had no
-    /// processor since the last move. True when home has answered all of them, and those under way at this freeze.
+    /// Resolves all open calls of a family that is frozen to go home, where its threads would otherwise execute them a
+    /// second time. A thread may not have run at all since the last migration. Returns true once home has replied to
+    /// all of them and to the calls in flight at this freeze.
     pub fn settle_all(&mut self) -> bool {
         let open = self.threads.iter().filter_map(|(tid, thread)| match &thread.standing {
             Standing::Still(task) if thread.in_flight.is_none() => {
@@ -47,7 +50,8 @@ impl Guest {
         is_settled
     }
 
-    /// `None` for what cannot be gathered, and so was never sent.
+    /// Requests the outcome of an open call. Returns `None` if its arguments cannot be read, in which case it was never
+    /// sent.
     fn ask_for_end(&mut self, tid: u32, Again { nr, args, moved, .. }: Again) -> Option<Awaited> {
         let view = View::of(self.process_of(tid)?);
         let (gathered, missing) = (gather_piece(nr, &args, moved, &view), view.missing());
@@ -69,8 +73,8 @@ impl Guest {
         self.send(tid, FromBody::Settle { seq }, Bytes::new());
     }
 
-    /// A thread that was stopped before the `syscall` instruction of such a call stands in the call again: only so do its
-    /// registers take a result, and tell the next guest of the call.
+    /// Puts a thread that stopped before the `syscall` instruction of an open call back into the call. Only then can
+    /// its registers take a result and show the call to the next guest.
     pub(super) fn back_in_call(&self, tid: u32, task: Stopped) -> Result<Stopped, TraceError> {
         let Some(again) =
             self.in_flight_at_home(tid, &task).filter(|again| travels(classify(again.nr, &again.args)))
@@ -90,23 +94,25 @@ impl Guest {
         Ok(task)
     }
 
-    /// The call that the thread will issue again, if it was under way at home when a move stopped it.
+    /// Returns the call that the thread will reissue, if it was in progress at home when a migration stopped the
+    /// thread.
     fn in_flight_at_home(&self, tid: u32, task: &Stopped) -> Option<Again> {
         let again = self.threads.get(&tid)?.again?;
         let registers = task.registers().ok()?;
         let nr = u64::from(again.nr);
         let was_in_call = registers.orig_rax == nr && registers.rax.cast_signed() == RESTART_ALWAYS;
-        // The kernel has set it back before its `syscall` instruction, where the signal has met it.
+        // The kernel rewound the thread to its `syscall` instruction, and the signal arrived there.
         let is_before_call =
             registers.orig_rax == NO_CALL && registers.rax == nr && self.is_at_syscall(tid, registers.rip);
         let is_it = (was_in_call || is_before_call) && registers.arguments() == again.args;
         is_it.then_some(again)
     }
 
-    /// The instructions before it may have the same registers.
+    /// Returns whether `rip` points to a `syscall` instruction. The registers alone are ambiguous, because earlier
+    /// instructions can have the same values.
     fn is_at_syscall(&self, tid: u32, rip: u64) -> bool {
         let mut code = [0; 2];
-        // A thread has run no instruction in a page that has not come yet.
+        // If the page has not been fetched yet, the thread cannot have executed anything since it was rewound.
         self.process_of(tid)
             .is_some_and(|process| View::of(process).read(rip, &mut code).is_err() || code == [0x0f, 0x05])
     }

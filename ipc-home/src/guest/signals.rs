@@ -1,4 +1,4 @@
-//! Signals at the guest: those from home get their true form, faults are the body's own.
+//! Signal delivery on the guest. Signals from home get their original `siginfo_t` back, and faults are handled locally.
 
 use std::collections::HashMap;
 
@@ -17,9 +17,9 @@ use crate::protocol::FromBody;
 use crate::syscall::marshal::Memory;
 
 impl Guest {
-    /// Home has a signal that this thread's program catches.
+    /// Handles a signal that home has forwarded for this thread.
     pub(super) fn signal(&mut self, tid: u32, number: u64, raw: &[u8]) {
-        // If the family goes on elsewhere, home tells it again there.
+        // If the family resumes elsewhere, home resends the signal there.
         if self.captured {
             if self.late_signals.len() < LATE_SIGNALS_MAX {
                 self.late_signals.push((tid, number, raw.to_vec()));
@@ -29,7 +29,7 @@ impl Guest {
         let Some(info) = SigInfo::of(raw) else { return };
         let Some(thread) = self.threads.get_mut(&tid) else { return };
         let Some(process) = self.processes.get(&thread.pid) else { return };
-        tracing::debug!(tid, number, heard = thread.signals, "a signal from home");
+        tracing::debug!(tid, number, heard = thread.signals, "received a signal from home");
         let is_new = number > thread.signals;
         thread.signals = thread.signals.max(number);
         self.effects.push_back(Effect::Send {
@@ -41,7 +41,8 @@ impl Guest {
             return;
         }
         if matches!(thread.standing, Standing::Waiting(..)) {
-            // One that the call blocks has come before or behind it, under the program's own mask.
+            // A signal that the call's mask blocks must have arrived before or after the call, under the program's own
+            // mask.
             let lets_it_in = |mask: &u64| !signal::is_in(*mask, info.signo());
             thread.deliver_under = thread.mask_in_call.filter(lets_it_in).or(thread.deliver_under);
             thread.was_woken = true;
@@ -49,10 +50,10 @@ impl Guest {
             thread.was_signalled = true;
         }
         self.cookies = self.cookies.wrapping_add(1);
-        // Home has chosen the thread. Where there is no other, the signal can wait in the queue that it had there.
+        // Home has chosen the thread. In a single-threaded process the signal can use the same queue as at home.
         let (pid, outer) = (thread.pid, thread.outer);
         let only = (!info.is_for_process() || self.thread_count(pid) > 1).then_some(outer);
-        // Gone meanwhile: its end will be reported.
+        // If the thread has died, its exit is reported separately.
         if signal::queue(process.outer, only, info.signo(), self.cookies).is_ok() {
             self.signals.insert(self.cookies, info);
             self.was_queued(tid, info.signo());
@@ -60,12 +61,12 @@ impl Guest {
         self.ways().heard_from_home();
     }
 
-    /// A signal is about to be delivered to a body thread.
+    /// Handles a signal-delivery-stop of a body thread.
     pub(super) fn deliver(&mut self, tid: u32, task: Stopped, number: i32) -> Standing {
         let info = task.signal_info();
         if let Some(info) = info.as_ref().ok().filter(|info| info.is_fault()) {
             let at = task.registers().map(|registers| registers.rip).unwrap_or_default();
-            tracing::debug!(tid, number, "a fault at {at:#x}, address {:#x}", info.address());
+            tracing::debug!(tid, number, "fault at instruction {at:#x}, address {:#x}", info.address());
         }
         if let Ok(info) = info
             && let Some(original) = original(&self.signals, &info).copied()
@@ -79,7 +80,7 @@ impl Guest {
         self.settle(tid, task, number)
     }
 
-    /// Lets the kernel deliver the signal at whose delivery the thread stopped.
+    /// Resumes a thread from its signal-delivery-stop, so that the kernel delivers the signal.
     pub(super) fn enter_handler(&mut self, tid: u32, task: Stopped, number: i32) -> Standing {
         if Guest::dumps_core(&task, number) {
             return self.crash(tid, task, number);
@@ -89,13 +90,15 @@ impl Guest {
         if thread.own_mask.is_none() && thread.again.is_none() {
             return running(task.resume(Resume::Cont, number));
         }
-        // Home does not hear that a handler was for one signal only, and job control sends signals here that have none.
+        // Check the local disposition: home does not learn of `SA_RESETHAND` resets, and job control sends signals that
+        // have no handler.
         let here = procfs::signals(task.tid()).unwrap_or_default();
         if signal::is_in(here.caught, number) {
-            // The call that a move has interrupted ends here, or begins anew; a later one like it is another.
+            // The call that a migration interrupted now fails or restarts from scratch. A later identical call is a new
+            // one.
             thread.again = None;
             let Some(own) = thread.own_mask.take() else { return running(task.resume(Resume::Cont, number)) };
-            // The mask of the call is in force; the frame must hold the program's own.
+            // The call's temporary mask is in effect, but the signal frame must store the program's own mask.
             return task
                 .resume(Resume::Step, number)
                 .map_or(Standing::Lost, |task| Standing::Entering(task, own));
@@ -107,7 +110,8 @@ impl Guest {
         }
     }
 
-    /// The stop that was asked for together with a restart code, or with a signal under another mask.
+    /// Handles the stop that was requested along with a restart code, or to deliver a signal under a call's temporary
+    /// mask.
     pub(super) fn after_interrupt(&mut self, tid: u32, task: Stopped) -> Standing {
         let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
         if let Some(temporary) = thread.deliver_under.take() {
@@ -120,26 +124,27 @@ impl Guest {
         running(task.resume(Resume::Cont, 0))
     }
 
-    /// At the first instruction of a handler: the mask to return to is put right.
+    /// Handles the stop at a handler's first instruction, by writing the mask to restore into the signal frame.
     pub(super) fn entered(&mut self, task: Stopped, mask: u64, _event: Event) -> Standing {
         if let Ok(registers) = task.registers() {
             let at = registers.rsp + MASK_IN_FRAME;
             if procvm::write(task.tid(), at, &mask.to_le_bytes()).is_err() {
-                tracing::warn!(tid = task.tid(), "the signal frame cannot be completed");
+                tracing::warn!(tid = task.tid(), "cannot write the signal mask into the signal frame");
             }
         }
         running(task.resume(Resume::Cont, 0))
     }
 
-    /// A handler returns, and the kernel puts the mask back that is in its frame.
+    /// Handles `rt_sigreturn`, by mirroring the mask that the kernel will restore from the signal frame.
     pub(super) fn returns(&mut self, tid: u32, task: Stopped, registers: &Registers) -> Standing {
         let Some(process) = self.process_of(tid) else { return Standing::Lost };
         let mut raw = [0; 8];
-        // The return address is off the stack by now.
+        // The return address has already been popped off the stack.
         let at = registers.rsp.wrapping_add(MASK_IN_FRAME - 8);
-        // Where a page is missing there is no frame of the kernel's.
+        // A frame that the kernel wrote cannot be on a missing page, so a read error can be ignored.
         if View::of(process).read(at, &mut raw).is_ok() {
-            // Home may have kept signals back, as of a handler that a move has met. They come before the program goes on, or ends.
+            // Home may have held signals back, for example if a migration happened during the handler. They must be
+            // delivered before the program continues or exits.
             if self.mirror_mask(tid, u64::from_le_bytes(raw)) {
                 self.ask_for_signals(tid);
                 return Standing::Trapped(task, Trapped::Returning);
@@ -149,15 +154,17 @@ impl Guest {
     }
 }
 
-/// What home told of a signal that the warden has queued, if it is one: the warden is in no namespace that bodies see.
+/// Returns the original `siginfo_t` from home if the warden queued this signal. Such signals have sender 0, because the
+/// warden is outside the bodies' PID namespace.
 pub(super) fn original<'a>(signals: &'a HashMap<i32, SigInfo>, queued: &SigInfo) -> Option<&'a SigInfo> {
     let is_ours = queued.code() == libc::SI_QUEUE && queued.sender() == 0;
     let told = is_ours.then(|| signals.get(&queued.value())).flatten()?;
     (told.signo() == queued.signo()).then_some(told)
 }
 
-/// Signals that come for a family between its capture and the decision where it goes on.
+/// Maximum number of signals kept between a family's capture and the decision where it resumes.
 const LATE_SIGNALS_MAX: usize = 4096;
 
-/// `uc_sigmask` in `struct rt_sigframe`: behind the return address, flags, link, stack and `struct sigcontext_64`.
+/// Offset of `uc_sigmask` in `struct rt_sigframe`, after the return address, flags, link, stack and `struct
+/// sigcontext_64`.
 const MASK_IN_FRAME: u64 = 8 + 40 + 256;

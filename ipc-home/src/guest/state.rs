@@ -1,4 +1,4 @@
-//! The plain data of bodies: where each thread stands, what each process has.
+//! The data types of bodies: the state of each process, thread and call in progress.
 
 use std::cell::OnceCell;
 use std::fs::File;
@@ -27,53 +27,54 @@ use super::stepping::Stepping;
 use crate::protocol::FileClass;
 use crate::syscall::marshal::{Scatter, Split};
 
-/// A process of the family, as the guest keeps it.
+/// The guest's state for one process of the family.
 #[derive(Debug)]
 pub struct BodyProcess {
-    /// Its pid as the warden sees it.
+    /// PID in the warden's PID namespace.
     pub outer: u32,
-    /// Names it without the risk of reuse.
+    /// A pidfd, which refers to the process without the risk of PID reuse.
     pub pidfd: Rc<OwnedFd>,
-    /// `/proc/OUTER/mem`.
+    /// The open `/proc/PID/mem`.
     pub memory: Rc<File>,
-    /// `/proc/OUTER/maps`, once it was needed.
+    /// The open `/proc/PID/maps`, opened on first use.
     pub(super) maps: OnceCell<Option<File>>,
     /// `/proc/OUTER/pagemap`, opened on first use.
     pub(super) pagemap: OnceCell<Option<File>>,
-    /// What the kernel says of its memory.
+    /// The process's userfaultfd events.
     pub reports: Arc<Reports>,
-    /// Where its threads must not be stopped.
+    /// Location of the vDSO, inside which threads must not be frozen.
     pub vdso: Vdso,
-    /// The kernel's mappings at home.
+    /// The kernel's special mappings at home.
     pub special: Vec<SpecialVma>,
-    /// What it can share with others of its family.
+    /// The family's shared memory on this guest.
     pub shared: SharedMemory,
-    /// Where its calls are read and answered.
+    /// The seccomp listener on which the process's calls are received and answered.
     pub listener: Rc<OwnedFd>,
-    /// Ranges whose missing pages home has. Some may be out of date: after `mremap` over them, or if home does not unmap.
+    /// Ranges whose missing pages are fetched from home. Some may be stale, after an `mremap` over them or if home does
+    /// not mirror unmapping.
     pub from_home: Vec<Range<u64>>,
-    /// Ranges of memory that others may share; some may be unmapped by now.
+    /// Ranges of shared memory. Some may have been unmapped since.
     pub sharing: Vec<Range<u64>>,
     /// File mappings that must not become writable.
     pub(super) read_only: ReadOnly,
     /// Its action for SIGTRAP, if it ignores the signal.
     pub(super) ignored_trap: Option<SignalAction>,
-    /// Its memory is that of the process which made it.
+    /// The process shares its parent's address space, as after `vfork`.
     pub borrows_memory: bool,
-    /// The processor time that this kernel does not count for it. That of each thread is with the thread.
+    /// CPU time that the local kernel does not count for the process. Per-thread times are stored with the threads.
     pub(super) account: Account,
-    /// What looks at its pages must remember of home's mappings.
+    /// The pages of file mappings that have been written, for dirty page tracking.
     pub written: SharedWritten,
-    /// Pages that home was asked for.
+    /// Page requests that are pending at home.
     pub(super) fetches: Fetches,
-    /// The child's descriptor, between a fork's two reports.
+    /// The child's userfaultfd, kept between the userfaultfd fork event and the ptrace fork event.
     pub(super) forked_uffd: Option<OwnedFd>,
-    /// Its end is expected, so home is not told of it.
+    /// The process's exit is expected, so it is not reported to home.
     pub(super) ending: bool,
 }
 
 impl BodyProcess {
-    /// What the kernel is asked about its mappings with.
+    /// Returns the open maps file, for `PROCMAP_QUERY`.
     pub(super) fn maps(&self) -> Option<&File> {
         self.maps.get_or_init(|| File::open(format!("/proc/{}/maps", self.outer)).ok()).as_ref()
     }
@@ -84,39 +85,39 @@ impl BodyProcess {
         self.pagemap.get_or_init(|| (migration::sys::pagemap::guard() != 0).then(open).flatten()).as_ref()
     }
 
-    /// How its mappings are read.
+    /// Returns the context for reading this body's memory layout.
     #[must_use]
     pub fn side(&self, foothold: Foothold) -> Side {
         Side::Guest { own: foothold.range(), special: self.special.clone(), shared: self.shared.clone() }
     }
 }
 
-/// Where a body thread stands.
+/// The state of a body thread.
 #[derive(Debug)]
 pub(super) enum Standing {
-    /// In its own code or in a local call.
+    /// Running its own code or a local call.
     Running(Running),
-    /// In a call that home executes.
+    /// Blocked in a seccomp notification, usually for a call that home executes.
     Waiting(Running, Waiting),
-    /// Stopped by the filter; home was asked.
+    /// In a ptrace stop, waiting for home.
     Trapped(Stopped, Trapped),
-    /// Taking addresses for a file mapping, or replacing one, up to the exit of its call.
+    /// Running a local `mmap` that reserves addresses for a file mapping or replaces one, until the call returns.
     Mapping(Running, [u64; 6]),
-    /// In a `getrusage` of its own, up to the exit of that call.
+    /// Running a local `getrusage`, until the call returns.
     Counting(Running),
     /// Entering a signal handler whose frame must get this mask.
     Entering(Running, u64),
-    /// On its way out of the vdso.
+    /// Being single-stepped out of the vDSO.
     Stepping(Running, Box<Stepping>),
-    /// New: its first stop is still to come.
+    /// Newly created; its first stop has not been reported yet.
     Arriving(Running),
     /// Frozen, or not started yet.
     Still(Stopped),
-    /// Gone, or about to be: its end will be reported.
+    /// Dead or dying. Its exit is reported separately.
     Lost,
 }
 
-/// A call under way at home.
+/// A call whose thread is blocked in a seccomp notification.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) notification: u64,
@@ -124,33 +125,33 @@ pub(super) struct Waiting {
     pub(super) args: [u64; 6],
     pub(super) kind: Kind,
     pub(super) began: Instant,
-    /// What its descriptor is, once a piece of it has come back.
+    /// The class of the call's descriptor, known once home has replied to one piece.
     pub(super) file: Option<FileClass>,
-    /// A move has interrupted it.
+    /// A migration interrupted the call, and this is its restart.
     pub(super) is_again: bool,
-    /// It was under way at a move, and home has not heard of it since, or was only asked for its end.
+    /// The call was in progress during a migration and has not been resent since, except to request its outcome.
     pub(super) is_open: bool,
-    /// What was left of its timeout there.
+    /// The timeout that remained when the call was interrupted.
     pub(super) rest: Rest,
-    /// Bytes that pieces before the one under way have moved.
+    /// Bytes transferred by the earlier pieces of a split call.
     pub(super) moved: u64,
 }
 
-/// A call that was interrupted by a move, and what of it is behind.
+/// A call that a migration has interrupted, with its progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Again {
     pub(super) nr: u32,
     pub(super) args: [u64; 6],
     pub(super) rest: Rest,
     pub(super) moved: u64,
-    /// It may have waited: a signal ends it then. One that was only about to be made is made as if for the first time.
+    /// The call may have blocked, so a signal interrupts it. A call that had not started yet is treated as new.
     pub(super) is_begun: bool,
-    /// Home may have made it, or a part of it, and the registers do not tell.
+    /// Home may have executed all or part of the call, which the registers do not show.
     pub(super) is_open: bool,
 }
 
 impl Again {
-    /// From the registers of a thread that will issue its call again; `None` if it will not.
+    /// Decodes the registers of a thread that will restart its call. Returns `None` if it will not.
     pub(super) fn of(registers: &Registers, rest: Rest, moved: u64) -> Option<Again> {
         let nr = u32::try_from(registers.orig_rax).ok()?;
         let result = registers.rax.cast_signed();
@@ -166,57 +167,57 @@ impl Again {
     }
 }
 
-/// A call whose thread was frozen: where its outputs go.
+/// The output buffers and split state of a forwarded call whose thread was frozen.
 #[derive(Debug)]
 pub(super) struct InFlight {
     pub(super) scatter: Scatter,
     pub(super) split: Option<Split>,
 }
 
-/// What is done when home has answered.
+/// What a pending call is waiting for, and what happens afterwards.
 #[derive(Debug)]
 pub(super) enum Kind {
-    /// Its pages must be fetched before the arguments can be gathered.
+    /// This page must be fetched before the arguments can be read.
     Gathering(u64),
-    /// Outputs are put in place and the result is returned.
+    /// Home executes the call. Its outputs are then written to the body and the result is returned.
     Forwarded { scatter: Scatter, split: Option<Split> },
-    /// If home agrees, the guest's kernel does the same.
+    /// Home executes the call first. If it succeeds, the guest's kernel executes it too.
     Mirrored,
-    /// Home was only asked whether signals wait; then the guest's kernel does the call.
+    /// Home is forwarding any pending signals. The guest's kernel then executes the call.
     Synced,
-    /// It waits for a direct way.
+    /// The call is waiting for a direct channel.
     Direct(Box<Progress>),
 
-    /// None comes: the call is made again at home, once the family is there.
+    /// No reply will come. The call is restarted once the family is home.
     Homeward,
 }
 
-/// What a thread at a filter stop waits for.
+/// What a thread in a ptrace stop is waiting for.
 #[derive(Debug)]
 pub(super) enum Trapped {
-    /// Home has mapped the file: with the address here, and whether it was taken here before.
+    /// Home mapping a file at `addr`. `at_exit` is set if the local `mmap` has already reserved the address.
     Map { addr: u64, length: u64, at_exit: bool },
-    /// Home has checked the descriptor of an `mmap` that has failed here with this result.
+    /// Home checking the descriptor of an `mmap` that failed locally with this result.
     Unmappable(i64),
-    /// Home has unmapped the last of these ranges; the others are still to come.
+    /// Home unmapping the last of these ranges. The others follow.
     Unmap(Vec<Range<u64>>),
-    /// Home has made the thread or process, and then its descriptor.
+    /// Home creating the thread or process, and then its pidfd if requested.
     Birth(Box<Birth>),
-    /// Home has ended what was not born here.
+    /// Home removing a child whose local clone failed.
     Unborn,
-    /// Home has told of all signals that the end of a handler lets in.
+    /// Home forwarding the signals that the return from a handler unblocks.
     Returning,
-    /// Home refuses the new program; if it does not, this body ends.
+    /// Home executing an `execve`. A reply means that it failed; on success this body is killed.
     Exec,
-    /// Pages of an `execve`'s strings are being fetched.
+    /// The fetch of this page, which holds strings of an `execve`.
     ExecStrings(u64),
-    /// The end of the call that this signal interrupts, which was under way at a move.
+    /// The outcome of an open call (one that was in progress during a migration), before this signal is delivered.
     Settling(i32),
-    /// Pages that the outputs of that call go to are being fetched.
+    /// Like `CallOutcome`, but first the fetch of this page, to which the call's outputs go.
     Unsettled(i32, u64),
-    /// Home's limit on core files, before this fatal signal is delivered.
+    /// Home's `RLIMIT_CORE`, before this fatal signal is delivered.
     Crashing(i32),
-    /// The family is to come home. The thread stands before its call.
+    /// The migration home. The thread is rewound to before its call.
     Homeward,
 }
 
@@ -230,8 +231,8 @@ pub(super) struct Birth {
     pub(super) child_tid: u64,
     pub(super) tls: u64,
     pub(super) registers: Registers,
-    /// Where the program wants a descriptor of the child.
+    /// Address at which to store the child's pidfd, if requested.
     pub(super) pidfd: Option<u64>,
-    /// Home's answer; 0 before.
+    /// The ID that home has assigned; 0 until home replies.
     pub(super) tid: u32,
 }

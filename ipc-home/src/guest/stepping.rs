@@ -1,5 +1,5 @@
-//! A body thread that stops inside of the vdso goes on until it is out, see [`migration::vdso`]; only then is what
-//! stopped it dealt with. No signal that can wait comes in between.
+//! Runs a body thread that has stopped inside the vDSO until it is outside, see [`migration::vdso`]. Only then is the
+//! original stop handled. Asynchronous signals are blocked in the meantime.
 
 use std::time::{Duration, Instant};
 
@@ -11,36 +11,37 @@ use migration::sys::wait::Event;
 use super::Guest;
 use super::state::Standing;
 
-/// What is to be done when the thread is out.
+/// The state of a thread that is being stepped out of the vDSO.
 #[derive(Debug)]
 pub(super) struct Stepping {
-    /// What stopped it.
+    /// The original stop event.
     event: Event,
-    /// Of the signal that stopped it, if one did.
+    /// The signal that caused the stop, if any.
     signal: Option<SigInfo>,
-    /// Its own mask.
+    /// The thread's own signal mask, to be restored afterwards.
     mask: u64,
     began: Instant,
     steps: u32,
-    /// Job control has stopped it.
+    /// Job control has stopped the thread.
     was_stopped: bool,
-    /// It stops where it comes out.
+    /// A breakpoint is set at the address where the thread leaves the vDSO.
     is_awaited: bool,
 }
 
 impl Guest {
-    /// Whether a thread must go on before it may stand still or enter a handler.
+    /// Returns whether a thread is inside the vDSO, which it must leave before it is frozen or enters a handler.
     fn is_inside(&self, tid: u32, task: &Stopped) -> bool {
         let process = self.process_of(tid);
         process.is_some_and(|process| task.registers().is_ok_and(|registers| process.vdso.holds(&registers)))
     }
 
-    /// Begins to lead a thread out, if it has to be.
+    /// Handles a stop of a running thread, first stepping it out of the vDSO if necessary.
     pub(super) fn stopped_anywhere(&mut self, tid: u32, task: Stopped, event: Event) -> Standing {
         let may_have_to = match event {
-            // Never kept back: a SIGCONT takes back only what the kernel still has. A freeze leads it out.
+            // Do not defer SIGSTOP, because a SIGCONT cancels it only while the kernel has it pending. A freeze still
+            // steps the thread out.
             Event::Signal(libc::SIGSTOP) => self.freezing,
-            // A fault of its own would happen again.
+            // A fault would only recur if the thread were stepped.
             Event::Signal(_) => !task.signal_info().is_ok_and(|info| info.is_fault()),
             Event::Stop(libc::SIGTRAP) => true,
             Event::Stop(_) => self.freezing,
@@ -53,7 +54,7 @@ impl Guest {
             let signal = if let Event::Signal(_) = event { Some(task.signal_info()?) } else { None };
             let mask = task.mask()?;
             task.set_mask(!FAULTS)?;
-            // Of a stop by job control the kernel is asked again.
+            // For a job control stop, the kernel is made to report it again afterwards.
             let (event, was_stopped) = match event {
                 Event::Stop(number) => (Event::Stop(libc::SIGTRAP), number != libc::SIGTRAP),
                 other => (other, false),
@@ -64,7 +65,7 @@ impl Guest {
         begun().map_or(Standing::Lost, |stepping| self.step(tid, task, stepping, 0))
     }
 
-    /// It has made a step, or something came in between.
+    /// Handles an event of a thread that is being stepped.
     pub(super) fn stepped(&mut self, tid: u32, task: Stopped, event: Event, on: Stepping) -> Standing {
         match self.look(tid, &task, event, on) {
             Next::Step(on, signal) => self.step(tid, task, on, signal),
@@ -72,7 +73,8 @@ impl Guest {
         }
     }
 
-    /// One step after the other, as long as they take a moment only. A step that has to wait for a page ends with an event.
+    /// Steps synchronously for as long as each step is quick. A step that waits for a page completes later, as an
+    /// event.
     fn step(&mut self, tid: u32, mut task: Stopped, mut on: Stepping, mut signal: i32) -> Standing {
         loop {
             let Ok(running) = self.go_on(tid, task, &mut on, signal) else { return Standing::Lost };
@@ -89,13 +91,13 @@ impl Guest {
         }
     }
 
-    /// Up to where it comes out, if that is sure, else by one step. Between two steps the kernel may set its clocks, and
-    /// whoever reads one begins anew then: on a slow machine again and again.
+    /// Runs the thread to a breakpoint at the vDSO exit if that address is certain, or else for one step. The kernel
+    /// may update its clocks between steps, which makes the vDSO retry, on a slow machine indefinitely.
     fn go_on(&self, tid: u32, task: Stopped, on: &mut Stepping, signal: i32) -> Result<Running, TraceError> {
         let registers = task.registers()?;
         let way_out = self.process_of(tid).and_then(|process| process.vdso.way_out(&registers));
         if way_out.is_some() || on.is_awaited {
-            // Without breakpoints it goes step by step all the way.
+            // If breakpoints are unavailable, single-step all the way.
             on.is_awaited = task.set_breakpoint(way_out).is_ok() && way_out.is_some();
         }
         task.resume(if on.is_awaited { Resume::Cont } else { Resume::Step }, signal)
@@ -105,12 +107,13 @@ impl Guest {
         match event {
             Event::Signal(libc::SIGTRAP) if task.signal_info().is_ok_and(|info| info.is_step()) => {}
             Event::Signal(libc::SIGSTOP) => return Next::Step(on, libc::SIGSTOP),
-            // Its own fault, or a SIGTRAP of its program: that comes first.
+            // A fault or the program's own SIGTRAP is handled first.
             Event::Signal(_) => {
                 let later = on.signal.take();
                 return Next::Out(Stepping { event, ..on }, later);
             }
-            // The step may have been made already and its trap be queued: it is reported next, and no more is executed.
+            // The step may already be done, with its trap queued. The trap is then reported next, and nothing more is
+            // executed.
             Event::Stop(number) => {
                 on.was_stopped |= number != libc::SIGTRAP;
                 return Next::Step(on, 0);
@@ -123,7 +126,7 @@ impl Guest {
         if is_over || !self.is_inside(tid, task) { Next::Out(on, None) } else { Next::Step(on, 0) }
     }
 
-    /// Deals with what stopped it; a signal that must come later is sent again.
+    /// Ends stepping and handles the original stop. A deferred signal is queued again.
     fn out(&mut self, tid: u32, task: Stopped, on: Stepping, later: Option<SigInfo>) -> Standing {
         if on.is_awaited && task.set_breakpoint(None).is_err() {
             return Standing::Lost;
@@ -135,7 +138,7 @@ impl Guest {
         let outer = task.tid();
         if let Some(info) = later {
             let process = self.process_of(tid).map_or(outer, |process| process.outer);
-            // A thread that is gone needs none.
+            // This fails only if the thread is dead.
             let _ = if info.code() == libc::SI_QUEUE {
                 signal::queue(process, Some(outer), info.signo(), info.value())
             } else {
@@ -143,25 +146,25 @@ impl Guest {
             };
         }
         if on.was_stopped && !self.freezing {
-            // The kernel says anew whether it is to stand still.
+            // Make the kernel report again whether the thread is stopped by job control.
             let _ = ptrace::interrupt(outer);
         }
         self.stopped(tid, task, on.event)
     }
 }
 
-/// How it goes on with a thread.
+/// The next action for a thread that is being stepped.
 enum Next {
-    /// Step, with this signal (0: none).
+    /// Step again, delivering this signal (0 for none).
     Step(Stepping, i32),
-    /// It is out, or must be taken as it is; with a signal that is to come later.
+    /// Stop stepping, because the thread has left the vDSO or cannot. Any signal given is delivered later.
     Out(Stepping, Option<SigInfo>),
 }
 
-/// After so many steps and so long it is taken as it is: `getrandom` is in the vdso too, and has as much to do as it is
-/// asked for. A clock takes less than a hundred.
+/// Stepping is abandoned after both this many steps and [`STEPPING_TIMEOUT`], because the vDSO's `getrandom` runs in
+/// proportion to its request. Reading a clock takes fewer than 100 steps.
 const STEPS_MIN: u32 = 500;
 const LIMIT: Duration = Duration::from_millis(50);
 
-/// A step takes some microseconds where a processor is free.
+/// How long to wait synchronously for one step. A step takes only microseconds if a CPU is free.
 const STEP_TIME: Duration = Duration::from_micros(200);

@@ -1,4 +1,4 @@
-//! What the guest knows of one thread of a body, beside where it stands.
+//! The guest's per-thread data.
 
 use bytes::Bytes;
 use migration::sys::ptrace::SigInfo;
@@ -13,49 +13,49 @@ use crate::protocol::FileClass;
 pub(super) struct Thread {
     pub(super) pid: u32,
     pub(super) outer: u32,
-    /// Calls made so far: the number of the last one.
+    /// Sequence number of the thread's last call.
     pub(super) seq: u64,
     pub(super) standing: Standing,
     pub(super) birth: Option<Birth>,
-    /// The address and length of a `munmap` that home has followed, and that the thread is about to make again.
+    /// Address and length of a `munmap` that home has already mirrored and that the thread is about to restart.
     pub(super) unmapped_at_home: Option<(u64, u64)>,
     pub(super) sight: Sight,
-    /// Its processor time at former nodes.
+    /// CPU time that the thread used on earlier nodes.
     pub(super) spent_before: Spent,
-    /// The child that runs on this thread's memory until it has a program of its own: no signal or stop reaches the
-    /// thread before.
+    /// The `vfork` child that uses this thread's memory. No signal or stop reaches the thread until the child calls
+    /// exec or exits.
     pub(super) lends_memory_to: Option<u32>,
-    /// The mask that a call has put in force for its own duration.
+    /// The temporary signal mask of the call in progress.
     pub(super) mask_in_call: Option<u64>,
-    /// A signal came while that mask was in force.
+    /// The temporary mask to apply for delivering a signal that arrived while it was in effect.
     pub(super) deliver_under: Option<u64>,
-    /// The program's, while that of the call is in force here for the signal.
+    /// The program's own mask, saved while the call's temporary mask is applied for a signal.
     pub(super) own_mask: Option<u64>,
-    /// A signal has woken it in the call that it waits in.
+    /// A signal has woken the thread in the call that it is blocked in.
     pub(super) was_woken: bool,
-    /// A signal was queued since its last call was taken up, when it seemed to run: it may have been in the next one already.
+    /// A signal was queued while the thread appeared to be running. It may already have been in its next call.
     pub(super) was_signalled: bool,
-    /// The mask that home was told last; before that it has the one from the last node.
+    /// The mask last sent to home. Until one is sent, home has the mask from the previous node.
     pub(super) told_mask: Option<u64>,
-    /// What home blocks beside that, since enough of it waits here.
+    /// Additional signals that are blocked at home because too many of them are pending here.
     pub(super) kept_at_home: u64,
-    /// About so many real-time signals wait here for it.
+    /// Approximate number of real-time signals pending for the thread.
     pub(super) backlog: usize,
-    /// A signal has interrupted its call where that was executed, and it does not know yet.
+    /// A signal interrupted the thread's call at home, and the thread has not handled that yet.
     pub(super) interrupted_at_home: bool,
-    /// Frozen during a call.
+    /// The forwarded call during which the thread was frozen.
     pub(super) in_flight: Option<InFlight>,
-    /// The answer to that call, come before the thread stood still.
+    /// The reply to that call, if it arrived before the thread had stopped.
     pub(super) early_answer: Option<(i64, FileClass, Bytes)>,
-    /// The call that it will issue again.
+    /// The call that the thread will restart after a migration.
     pub(super) again: Option<Again>,
-    /// Signals that home has told of: the number of the last one.
+    /// Sequence number of the last signal received from home.
     pub(super) signals: u64,
-    /// Frozen at the delivery of this signal.
+    /// The signal that was about to be delivered when the thread was frozen.
     pub(super) held_signal: Option<SigInfo>,
     /// Where its `rt_sigaction` stores the former action of an ignored SIGTRAP.
     pub(super) former_trap_at: Option<u64>,
-    /// Registers to give back at the first stop of a new task.
+    /// The values of `rdi` and `rsi` to restore at the first stop of a new task.
     pub(super) first_registers: Option<(u64, u64)>,
 }
 

@@ -1,7 +1,7 @@
 //! Calls that remove mappings which the deputy has too: `munmap`, and `mmap` of anonymous memory with `MAP_FIXED`.
 //!
-//! The body goes first, so no fork can copy a mapping whose file home has dropped. Its addresses stay taken until home has answered,
-//! so no other thread can map a file there that home would then unmap.
+//! The mapping is replaced in the body first, so that no fork can copy a mapping whose file home has dropped. The
+//! addresses stay reserved until home replies, so that no other thread can map a file there that home would then unmap.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -19,10 +19,11 @@ use super::{Guest, running, waits};
 use crate::protocol::FromBody;
 
 impl Guest {
-    /// A thread stands before `munmap`. It makes the call again once home has unmapped its parts.
+    /// Handles a thread stopped before `munmap`. The call is restarted once home has unmapped its parts of the range.
     pub(super) fn unmap(&mut self, tid: u32, task: Stopped, registers: &Registers) -> Standing {
         let parts = self.parts_at_home(tid, registers.rdi, registers.rsi);
-        // During a fork the parts stay listed, so the repeated call would go home again and again.
+        // During a fork the parts stay in the lists, so without this record the restarted call would be sent home
+        // forever.
         let call = (registers.rdi, registers.rsi);
         let is_forking = self.is_forking(tid);
         let Some(thread) = self.threads.get_mut(&tid) else { return Standing::Lost };
@@ -36,7 +37,8 @@ impl Guest {
         }
     }
 
-    /// The parts of a range that the deputy has mapped. None if home does not unmap, or the kernel will refuse the range.
+    /// Returns the parts of a range that the deputy has mapped. It is empty if home does not mirror unmapping or the
+    /// kernel will reject the range.
     pub(super) fn parts_at_home(&self, tid: u32, start: u64, length: u64) -> Vec<Range<u64>> {
         let end = start.checked_add(length).and_then(|end| end.checked_next_multiple_of(PAGE));
         let end = end.filter(|end| self.terms.unmaps && start.is_multiple_of(PAGE) && *end <= USER_END);
@@ -46,10 +48,10 @@ impl Guest {
         parts.filter(|part| !part.is_empty()).collect::<RangeSet<u64>>().into_iter().collect()
     }
 
-    /// The body has anonymous memory in these parts now. The thread goes on when home has unmapped them.
+    /// Handles parts that the body has replaced with anonymous memory. The thread resumes when home has unmapped them.
     pub(super) fn replaced(&mut self, tid: u32, task: Stopped, parts: Vec<Range<u64>>) -> Standing {
         let Some(pid) = self.threads.get(&tid).map(|thread| thread.pid) else { return Standing::Lost };
-        // A child that the kernel may have made already has these mappings, and has yet to inherit the lists.
+        // A child that the kernel may already have created has these mappings, and has yet to inherit the lists.
         let is_forking = self.is_forking(tid);
         if let Some(process) = self.processes.get_mut(&pid).filter(|_| !is_forking) {
             parts.iter().for_each(|part| process.forget(part));
@@ -72,8 +74,8 @@ impl Guest {
         waits(task, Trapped::Unmap(parts))
     }
 
-    /// Replaces parts by inaccessible memory. One that the kernel refuses, at its limit of mappings, is left out and stays mapped
-    /// in the deputy until the return.
+    /// Replaces the parts with inaccessible memory. A part that the kernel rejects, at the limit on mappings, is
+    /// omitted and stays mapped in the deputy until the family comes home.
     fn reserve(
         &self,
         task: Stopped,
@@ -95,7 +97,7 @@ impl Guest {
 }
 
 impl BodyProcess {
-    /// Records that home has nothing for this range any more.
+    /// Records that home no longer has a mapping in this range.
     fn forget(&mut self, gone: &Range<u64>) {
         for ranges in [&mut self.from_home, &mut self.sharing] {
             let cut: Vec<_> =
@@ -108,5 +110,5 @@ impl BodyProcess {
 
 const RESERVATION: u64 =
     (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED | libc::MAP_NORESERVE) as u64;
-/// The end of what a program can map.
+/// End of the address space that a program can map.
 const USER_END: u64 = 0x7fff_ffff_f000;

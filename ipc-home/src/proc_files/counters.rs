@@ -1,8 +1,9 @@
-//! The files that count memory and processor time. Programs keep them open and read them again, so each read is corrected.
+//! The `/proc` files that report memory use and CPU time. Programs keep them open and reread them, so every read is
+//! corrected.
 
 use serde::{Deserialize, Serialize};
 
-/// One of them, proc_pid_stat(5) and its neighbours.
+/// A `/proc/PID` file with usage counters; see proc_pid_stat(5) and the related pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Counters {
     /// `/proc/PID/stat`.
@@ -14,7 +15,7 @@ pub enum Counters {
 }
 
 impl Counters {
-    /// Which of them would begin like this: it spares other reads the look at their file.
+    /// Guesses the file from the start of its content. This saves checking the descriptor's path on unrelated reads.
     pub(crate) fn like(text: &[u8]) -> Option<Counters> {
         let digits = text.iter().take(20).take_while(|byte| byte.is_ascii_digit()).count();
         match text[digits..] {
@@ -34,7 +35,8 @@ impl Counters {
         }
     }
 
-    /// What was read of the deputy's file, with the memory of the body's, and with these ticks added to the four times.
+    /// Returns the deputy's file content with the memory counters replaced by the body's, and `ticks` added to the four
+    /// CPU times.
     pub(crate) fn merged(self, of_deputy: &str, of_body: &str, ticks: [u64; 4]) -> Option<String> {
         match self {
             Counters::Statm => {
@@ -62,14 +64,14 @@ impl Counters {
     }
 }
 
-/// The body's line in place of a whole one about memory.
+/// Returns the body's version of `line` if `line` is a complete memory line of `status`.
 fn status_line<'a>(line: &str, of_body: &'a str) -> Option<&'a str> {
     let key = line.split_inclusive(':').next()?;
     let is_of_memory = line.ends_with('\n') && (key.starts_with("Vm") || key.starts_with("Rss"));
     of_body.split_inclusive('\n').find(|own| is_of_memory && own.starts_with(key))
 }
 
-/// Fields of `stat`, counted from the one behind the name.
+/// Indexes of `stat` fields, counted from the first field after the command name.
 const UTIME: usize = 11;
 const VSIZE: usize = 20;
 const RSS: usize = 21;

@@ -1,4 +1,5 @@
-//! The lists of mappings: the guest knows which there are, home which files they show.
+//! Builds `/proc/PID/maps` and `smaps` for a migrated process: the guest knows which mappings exist, and home knows
+//! which files back them.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -6,11 +7,11 @@ use std::ops::Range;
 use migration::arrive::sharing::MAPPED_NAME;
 use migration::procfs::{self, MapLine};
 
-/// The files that list them.
+/// The `/proc/PID` files that list mappings.
 pub(crate) const NAMES: [&str; 3] = ["maps", "smaps", "smaps_rollup"];
 
-/// What a guest tells, from the `smaps` of a body: without the mappings that are not the program's, and with a mark on those that
-/// home has, too.
+/// Builds the list that a guest sends home from the body's `smaps`. It omits mappings that are not the program's, and
+/// marks those that also exist at home.
 pub(crate) fn of_body(smaps: &str, hidden: &[Range<u64>], with_details: bool) -> String {
     let mut text = String::new();
     for (mut map, details) in entries(smaps) {
@@ -26,7 +27,7 @@ pub(crate) fn of_body(smaps: &str, hidden: &[Range<u64>], with_details: bool) ->
     text
 }
 
-/// What the program reads, from that and from the same file of its deputy.
+/// Merges the guest's list with the deputy's version of the same file into the text that the program reads.
 pub(crate) fn merged(of_body: &str, of_deputy: &str) -> String {
     let at_home = entries(of_deputy);
     let mut all: Vec<_> = at_home.iter().filter(|(map, _)| map.is_special()).cloned().collect();
@@ -35,7 +36,7 @@ pub(crate) fn merged(of_body: &str, of_deputy: &str) -> String {
             all.push((map, details));
             continue;
         }
-        // Neighbours are one mapping at a guest: the first of them gets what is counted for all.
+        // Adjacent file mappings are a single mapping at the guest, so the first one gets the counters for all of them.
         let mut counted = Some(details);
         let later = at_home[at_home.partition_point(|(file, _)| file.end <= map.start)..].iter();
         for (file, own_details) in later.take_while(|(file, _)| file.start < map.end) {
@@ -56,13 +57,13 @@ pub(crate) fn merged(of_body: &str, of_deputy: &str) -> String {
     text
 }
 
-/// Each mapping with the lines behind it. They ascend and lie apart, whatever a guest tells.
+/// Parses each mapping with its detail lines. The result is sorted and free of overlaps, whatever a guest sends.
 fn entries(text: &str) -> Vec<(MapLine, Vec<&str>)> {
     let mut entries: Vec<(MapLine, Vec<&str>)> = Vec::new();
     for line in text.lines() {
         match (procfs::map_line(line), entries.last_mut()) {
             (Some(map), _) if map.end <= map.start => {}
-            // The kernel has joined it with the one before while the file was read.
+            // The kernel merged this mapping with the previous one while the file was being read.
             (Some(map), Some((last, _))) if map.start < last.end => last.end = last.end.max(map.end),
             (Some(map), _) => entries.push((map, Vec::new())),
             (None, Some((_, details))) => details.push(line),
@@ -72,19 +73,19 @@ fn entries(text: &str) -> Vec<(MapLine, Vec<&str>)> {
     entries
 }
 
-/// As the kernel does.
+/// Appends one mapping in the kernel's format.
 fn print(text: &mut String, map: &MapLine, details: &[&str]) {
     let MapLine { start, end, offset, device, name, .. } = map;
     let [read, write, execute] = [(libc::PROT_READ, 'r'), (libc::PROT_WRITE, 'w'), (libc::PROT_EXEC, 'x')]
         .map(|(bit, letter)| if map.protection & bit.unsigned_abs() == 0 { '-' } else { letter });
     let (kind, inode) = (if map.shared { 's' } else { 'p' }, map.segment().unwrap_or(map.inode));
     let head = format!("{start:08x}-{end:08x} {read}{write}{execute}{kind} {offset:08x} {device} {inode} ");
-    // A string takes any text.
+    // Writing to a `String` cannot fail.
     let _ = if name.is_empty() { writeln!(text, "{head}") } else { writeln!(text, "{head:72} {name}") };
     text.extend(details.iter().flat_map(|line| [line, "\n"]));
 }
 
-/// In place of a name that only home knows.
+/// Placeholder for a mapping name that only home knows.
 const AT_HOME: &str = "[home]";
 
 #[cfg(test)]

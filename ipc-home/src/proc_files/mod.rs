@@ -1,15 +1,16 @@
-//! What a program reads about itself under `/proc`. Home has these files and shows the deputy in them, which has the program's
-//! files and rights but neither its memory nor its processor time: that part is put in from the body.
+//! The `/proc` files that a program reads about itself. They are read at home, where they describe the deputy. The
+//! deputy has the program's files and credentials but not its memory or CPU time, so those values are filled in from
+//! the body.
 
 pub mod counters;
 pub(crate) mod mappings;
 
-/// Whether a call opens a file by its path.
+/// Returns whether system call `nr` opens a file by path.
 pub(crate) fn opens(nr: u32) -> bool {
     matches!(nr.into(), libc::SYS_open | libc::SYS_openat | libc::SYS_openat2)
 }
 
-/// The process and the name of a file `/proc/PID/NAME` or `/proc/PID/task/TID/NAME`, as process `own` names it.
+/// Splits `/proc/PID/NAME` or `/proc/PID/task/TID/NAME` into PID and file name. `self` resolves to `own_pid`.
 pub(crate) fn parse(path: &str, own: u32) -> Option<(u32, &str)> {
     let parts: Vec<&str> = path.strip_prefix("/proc/")?.split('/').filter(|part| !part.is_empty()).collect();
     match parts[..] {

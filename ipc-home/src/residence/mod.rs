@@ -1,49 +1,51 @@
-//! Where a family is, and how that changes: the side of the handoff that decides.
+//! Tracks where a family runs and drives its migrations. This is the deciding side of the handoff protocol.
 //!
-//! Home's record of an epoch lies on disk before any seat hears of it, so that no number is ever used twice; one record
-//! covers all that one move may need. The commit itself is a change in here: whoever asks home, asks this.
+//! Home writes an epoch to disk before it sends that epoch to any location, so no number is ever used twice. One record
+//! covers every epoch that one migration may need. The commit itself is a transition of this state machine, which is
+//! the only source of truth at home.
 //!
 //! ```text
-//!            Ordered        Recorded       Prepared      Copied       Stopped      Taken      Accepted
+//! on     MoveRequested      Recorded       Prepared      Copied       Stopped      Taken      Accepted
 //! Settled ───────▶ Recording ─────▶ Preparing ────▶ Copying ───▶ Stopping ───▶ Taking ───▶ Accepting ─┐
-//!    ▲                  │ nothing to undo │             │            │            │            │       │ commit
-//!    │◀─────────────────┴─────────────────┴─────────────┘            └──────┬─────┴────────────┘       ▼
-//!    │                            Runs, or a call                    new epoch for the present seat   Starting
-//!    │◀───────────────────────────────────────────────────────────── Resuming ◀──────────────────────────┤
-//!    │◀──────────────────────────────────────────────────────────────────────────── Runs, or a call ─────┘
+//! ▲                     │ nothing to undo │             │            │            │            │       │ commit
+//! │◀────────────────────┴─────────────────┴─────────────┘            └──────┬─────┴────────────┘       ▼
+//! │                               Runs, or a call                    new epoch for the source         Starting
+//! │◀──────────────────────────────────────────────────────────────── Resuming ◀──────────────────────────┤
+//! │◀─────────────────────────────────────────────────────────────────────────────── Runs, or a call ─────┘
 //! ```
-//! After the commit and before the next seat says that the family runs, it can still be taken back to where it came from.
-//! Until it is known which body counts, the calls of both wait.
+//! Between the commit and the destination's report that the family is running, the migration can still be rolled back
+//! to the source. Calls from both bodies wait until it is known which body is the valid one.
 //!
-//! | phase | the family | when it fails |
+//! | phase | the family | on failure |
 //! |---|---|---|
-//! | `Recording`, `Preparing` | runs, and knows of nothing | nothing is to be undone; the next seat is dismissed |
-//! | `Copying` | runs | the present seat goes on in a new epoch, and the next one is dismissed |
-//! | `Stopping`, `Taking`, `Accepting` | stands still | the same |
-//! | `Starting` | is about to run at the next seat | the same, since no call of the new epoch was executed |
-//! | `Bound`: the seat that it came from is gone | the same | the next seat is asked until the family runs there or is lost |
+//! | `Recording`, `Preparing` | runs undisturbed | nothing to undo; the destination is discarded |
+//! | `Copying` | runs | the source resumes in a new epoch, and the destination is discarded |
+//! | `Stopping`, `Taking`, `Accepting` | is frozen | the same |
+//! | `Starting` | is about to run at the destination | the same, since no call of the new epoch was executed |
+//! | `Irreversible`: the source is gone | the same | the start request is repeated until the family runs or is lost |
 //!
-//! # Why home decides, and by numbers
+//! # Why home decides, using epochs
 //!
-//! Without its home a family has neither files nor connections, so home has to be there in any case: asking the
-//! cluster's servers as well would only add machines that can fail. And a lease does not tell which body counts: clocks run
-//! at different rates, and a packet can arrive after any time. The epoch does, since home compares it before each call.
+//! Without its home a family has no files or connections, so home must be available anyway. Involving the Raft servers
+//! would only add machines that can fail. A lease cannot determine which body is valid, because clocks drift and
+//! packets can be delayed indefinitely. The epoch can, because home checks it before each call.
 //!
 //! # The rules
 //!
-//! `node-agent/wardens/tests/handoff_model` leaves out each of them and finds what goes wrong without it.
+//! The model checker in `node-agent/wardens/tests/handoff_model` disables each rule in turn and finds the resulting
+//! failure.
 //!
 //! | | rule | without it |
 //! |---|---|---|
-//! | R1 | Home alone grants epochs, each a new number, recorded before any seat hears of it. | After a crash of the home warden an old body counts again. |
-//! | R2 | Home refuses the calls of a body that does not count. | A body that was cut off goes on beside the next one. |
-//! | R3 | Home keeps the [last reply](crate::replies) to each thread and repeats it when it is asked again. | A call whose answer was lost takes effect twice. |
-//! | R4 | All threads stand still before the rest of the memory is sent, and home commits once the next seat has what was sent. | The next body lacks what the former one did last, or runs with damaged memory. |
-//! | R5 | A family that goes on where it was does so in a new epoch. | A `Stop` or `Discard` that comes late ends what counts. |
-//! | R6 | The seat that a family leaves keeps it until it runs at the next one, and takes it back only before its first call there. | The family is lost with the next seat, or does again what it has done. |
-//! | R7 | What is said to one guest warden is never heard by another one. | A node that was started again obeys words of its former life. |
-//! | R8 | A call that a thread is in travels with it, and is asked again under its number. | It is made twice, or never. |
-//! | R9 | A body ends with its warden. | It goes on with pages of zeros and with calls that fail. |
+//! | R1 | Only home grants epochs. Each is new, and is recorded before any location receives it. | After a crash of the home warden, a stale body becomes valid again. |
+//! | R2 | Home rejects calls from a stale body. | A partitioned body keeps running alongside its successor. |
+//! | R3 | Home caches the [last reply](crate::replies) to each thread and resends it on a retry. | A call whose reply was lost takes effect twice. |
+//! | R4 | All threads are frozen before the remaining memory is sent, and home commits only once the destination has all of it. | The new body misses the old body's last writes, or runs with corrupt memory. |
+//! | R5 | A family that resumes at its source does so in a new epoch. | A delayed `Stop` or `Discard` hits the valid body. |
+//! | R6 | The source keeps the family until it runs at the destination, and resumes it only before its first call there. | The family is lost with the destination, or repeats work that it has done. |
+//! | R7 | A message for one guest warden is never delivered to another. | A restarted node obeys messages meant for its previous incarnation. |
+//! | R8 | A thread's pending call migrates with it and is retried under the same sequence number. | The call is made twice, or never. |
+//! | R9 | A body is killed when its warden exits. | It keeps running with zeroed pages and failing calls. |
 
 mod moving;
 mod vocabulary;
@@ -53,14 +55,14 @@ pub use vocabulary::{Action, Event, Phase, Reason, Verdict};
 use migration::travel::handoff::{Answer, Ask, Digest, Seat};
 use transport::Epoch;
 
-/// The state machine.
+/// State machine that tracks a family's location, its epoch and any migration in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Residence {
     seat: Seat,
     epoch: Epoch,
-    /// The highest epoch that any seat has heard of.
+    /// The highest epoch that has been sent to any location.
     promised: Epoch,
-    /// The highest epoch that the record covers.
+    /// The highest epoch that the on-disk record covers.
     recorded: Epoch,
     state: State,
 }
@@ -69,7 +71,7 @@ pub struct Residence {
 enum State {
     Settled,
     Moving(Move),
-    /// A family that was to leave goes on where it is.
+    /// A migration was aborted, and the family is resuming at its source.
     Resuming {
         former: Epoch,
         reason: Reason,
@@ -77,7 +79,7 @@ enum State {
     Lost,
 }
 
-/// An order that is being carried out.
+/// A migration in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Move {
     to: Seat,
@@ -93,7 +95,7 @@ enum Step {
     Stopping,
     Taking,
     Accepting(Digest),
-    /// Committed. The seat that it came from keeps what it has until the family has begun.
+    /// The migration is committed. The source keeps its copy until the family has started at the destination.
     Starting {
         from: Option<Seat>,
         former: Epoch,
@@ -101,25 +103,26 @@ enum Step {
 }
 
 impl Residence {
-    /// Of a family at home; `recorded` is what the last record says, 0 if there is none.
+    /// Creates the placement of a family that is at home. `recorded` is the last epoch recorded on disk, or 0 if there
+    /// is none.
     #[must_use]
     pub fn at_home(recorded: Epoch) -> Residence {
         Residence { seat: Seat::Home, epoch: recorded, promised: recorded, recorded, state: State::Settled }
     }
 
-    /// Where the family counts.
+    /// Returns the family's committed location.
     #[must_use]
     pub fn seat(&self) -> Seat {
         self.seat
     }
 
-    /// The epoch that counts.
+    /// Returns the current epoch.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// Where the body is: where it comes from, until it runs at the next seat.
+    /// Returns where the body is. During a migration this is the source, until the body runs at the destination.
     #[must_use]
     pub fn present(&self) -> Seat {
         match self.state {
@@ -128,7 +131,7 @@ impl Residence {
         }
     }
 
-    /// Where it goes, while an order is being carried out.
+    /// Returns the destination of the migration in progress, if any.
     #[must_use]
     pub fn destination(&self) -> Option<Seat> {
         match self.state {
@@ -137,7 +140,7 @@ impl Residence {
         }
     }
 
-    /// Where it runs; `None` while it stands still for a move.
+    /// Returns where the family is running, or `None` while it is frozen for a migration.
     #[must_use]
     pub fn runs_at(&self) -> Option<Seat> {
         match self.state {
@@ -148,8 +151,9 @@ impl Residence {
         }
     }
 
-    /// The seat whose threads are told what becomes of their calls, and of signals. Between two guests there is none: the
-    /// next one asks again. Before it comes home, the calls that it is in have their end.
+    /// Returns the location that receives call results and signals. While the family is frozen between two guests there
+    /// is none, and the destination retries the calls. On a migration home the source keeps receiving them, so that
+    /// pending calls complete first.
     #[must_use]
     pub fn listener(&self) -> Option<Seat> {
         match self.state {
@@ -160,7 +164,7 @@ impl Residence {
         }
     }
 
-    /// Which seat was asked for what, and has not answered yet.
+    /// Returns the request that awaits a reply, and the location it was sent to.
     #[must_use]
     pub fn asked(&self) -> Option<(Seat, Ask)> {
         match self.state {
@@ -170,13 +174,13 @@ impl Residence {
         }
     }
 
-    /// No order is being carried out.
+    /// Returns whether the family is in place, with no migration in progress.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.state == State::Settled
     }
 
-    /// How far an order is.
+    /// Returns the phase of the current migration.
     #[must_use]
     pub fn phase(&self) -> Phase {
         let step = match self.state {
@@ -197,19 +201,19 @@ impl Residence {
         }
     }
 
-    /// The family is no more.
+    /// Returns whether the family has been lost.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.state == State::Lost
     }
 
-    /// The highest epoch that any seat has heard of.
+    /// Returns the highest epoch that has been sent to any location.
     #[must_use]
     pub fn promised(&self) -> Epoch {
         self.promised
     }
 
-    /// One event; what to do about it, in this order.
+    /// Handles one event and returns the actions to perform, in order.
     pub fn step(&mut self, event: Event) -> Vec<Action> {
         match (event, self.state) {
             (Event::Ordered(_), State::Lost) => vec![Action::NotMoved(Reason::Lost)],
@@ -231,11 +235,12 @@ impl Residence {
         }
     }
 
-    /// A call has come. The first one of an epoch in which the family goes on tells as much as `Runs`: the actions come
-    /// before its execution.
+    /// Decides how to handle an incoming call. The first call of the epoch in which the family resumes counts as a
+    /// `Runs` reply; the returned actions must be performed before the call is executed.
     ///
-    /// A seat is one life of one warden, so whoever calls from the seat that counts is the body that counts, also in a
-    /// call that it made before it was asked to leave in vain, in an earlier epoch. No seat knows a later one.
+    /// A location is one incarnation of one warden, so any call from the current location comes from the valid body.
+    /// That includes calls from an earlier epoch, made before an aborted migration. No location can know a later epoch
+    /// than home.
     pub fn called(&mut self, seat: Seat, epoch: Epoch) -> (Verdict, Vec<Action>) {
         if let State::Moving(Move { to, step, .. }) = self.state {
             let is_undecided = matches!(step, Step::Starting { from, .. } if from == Some(seat));

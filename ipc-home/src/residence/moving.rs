@@ -1,4 +1,4 @@
-//! The steps of one move, and how they are undone.
+//! The steps of a migration and their rollback.
 
 use migration::travel::handoff::{Answer, Ask, Seat};
 use transport::Epoch;
@@ -12,7 +12,7 @@ impl Residence {
         }
         let next = self.promised.next();
         self.state = State::Moving(Move { to, next, step: Step::Recording });
-        // One for the move, one for undoing it.
+        // Reserve one epoch for the migration and one for a rollback.
         vec![Action::Record(next.next())]
     }
 
@@ -47,7 +47,7 @@ impl Residence {
             (Step::Accepting(expected), Event::Heard(seat, Answer::Accepted(epoch, digest)))
                 if (seat, epoch, digest) == (to, next, expected) =>
             {
-                // The commit.
+                // This is the commit point.
                 (self.seat, self.epoch) = (to, next);
                 self.ask(moving, Step::Starting { from: Some(from), former: present })
             }
@@ -55,7 +55,7 @@ impl Residence {
                 if (seat, epoch) == (to, next) =>
             {
                 let mut actions = self.settle(Action::Moved);
-                // Before anything else is done for the family here.
+                // Discard the old copy before anything else is done for the family at home.
                 actions.splice(0..0, from.map(|from| Action::Tell(from, Ask::Discard(former))));
                 actions
             }
@@ -66,7 +66,7 @@ impl Residence {
                 let reason = self.question(moving).map_or(Reason::NotRecorded, |(_, ask)| Reason::Late(ask));
                 self.undo(moving, reason)
             }
-            // Late, or said twice.
+            // Ignore late and duplicate replies.
             _ => Vec::new(),
         }
     }
@@ -75,7 +75,7 @@ impl Residence {
         match state {
             State::Moving(moving) => match moving.step {
                 Step::Starting { from, former } if from == Some(seat) => {
-                    // Nobody is left to take the family back.
+                    // The source is gone, so the migration can no longer be rolled back.
                     self.state =
                         State::Moving(Move { step: Step::Starting { from: None, former }, ..moving });
                     Vec::new()
@@ -101,7 +101,7 @@ impl Residence {
         self.question(moving).map(|(seat, ask)| Action::Tell(seat, ask)).into_iter().collect()
     }
 
-    /// What is being waited for.
+    /// Returns the request that this step waits for a reply to, and its recipient.
     pub(super) fn question(&self, Move { to, next, step }: Move) -> Option<(Seat, Ask)> {
         Some(match step {
             Step::Recording => return None,
@@ -114,7 +114,7 @@ impl Residence {
         })
     }
 
-    /// The family goes on where it was, in an epoch of its own if it was asked for anything.
+    /// Rolls back a migration. The family resumes at its source, in a new epoch if the source has received any request.
     fn undo(&mut self, moving: Move, reason: Reason) -> Vec<Action> {
         let Move { to, next, step } = moving;
         let dismissed = Action::Tell(to, Ask::Discard(next));
@@ -125,14 +125,14 @@ impl Residence {
                 actions.push(dismissed);
                 actions
             }
-            // A seat that copies would else go on with that.
+            // Without a resume request, a source that is copying would keep copying.
             Step::Copying | Step::Stopping | Step::Taking | Step::Accepting(_) => {
                 let (seat, former) = (self.seat, self.epoch);
                 self.resume(seat, former, reason, dismissed)
             }
-            // No call of the new epoch was executed: the first one would have ended this step.
+            // No call of the new epoch has been executed, because the first one would have completed this step.
             Step::Starting { from: Some(from), former } => self.resume(from, former, reason, dismissed),
-            // There is no way back: it is asked again until it runs, or is gone.
+            // Rollback is impossible, so repeat the start request until the family runs or the destination is gone.
             Step::Starting { from: None, .. } => vec![Action::Tell(to, Ask::Start(next))],
         }
     }

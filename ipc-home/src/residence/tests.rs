@@ -6,7 +6,7 @@ const B: Seat = Seat::Guest(Incarnation(1));
 const C: Seat = Seat::Guest(Incarnation(2));
 const WHOLE: Digest = Digest(7);
 
-/// Answers every question at once, up to `until`.
+/// Runs a migration, replying to each request immediately, and stops at the first request that matches `until`.
 fn move_until(residence: &mut Residence, to: Seat, until: Option<fn(&Ask) -> bool>) -> Vec<Action> {
     let mut actions = residence.step(Event::Ordered(to));
     let mut all = Vec::new();
@@ -107,7 +107,7 @@ fn what_was_asked_to_stop_goes_on_in_a_new_epoch() {
     let actions = residence.step(Event::TimeUp);
     let go_on = Ask::GoOn { former: Epoch(1), epoch: Epoch(3) };
     assert_eq!(actions, [Action::Tell(B, go_on), Action::Tell(C, Ask::Discard(Epoch(2)))]);
-    // A call that was made before the stop is its body's, and does not tell whether that goes on.
+    // A call made before the stop comes from the valid body, but does not prove that the body has resumed.
     assert_eq!(residence.called(B, Epoch(1)), (Verdict::Execute, Vec::new()));
     assert_eq!(residence.called(B, Epoch(4)).0, Verdict::Fence);
     let late = Reason::Late(Ask::Stop(Epoch(1)));
@@ -142,7 +142,7 @@ fn after_the_commit_it_is_taken_back_only_if_it_has_done_nothing() {
         assert_eq!(
             active.called(seat, Epoch(1)),
             (Verdict::Keep, Vec::new()),
-            "nobody knows which one counts"
+            "calls must wait until it is known which body is valid"
         );
     }
     let actions = active.step(Event::Heard(C, Answer::Runs(Epoch(2))));

@@ -1,93 +1,93 @@
-//! What a residence hears, and what it says.
+//! Inputs and outputs of the placement state machine.
 
 use migration::travel::handoff::{Answer, Ask, Seat};
 use transport::Epoch;
 
-/// What happens to a residence.
+/// An input to the placement state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
-    /// Somebody wants the family there.
+    /// A migration to this location was requested.
     Ordered(Seat),
-    /// The record asked for is on disk.
+    /// The requested epoch record has been written to disk.
     Recorded,
-    /// It cannot be written.
+    /// The epoch record could not be written.
     NotRecorded,
-    /// A seat answers; home's own hands speak as [`Seat::Home`].
+    /// A location replied. Steps that home performs itself reply as [`Seat::Home`].
     Heard(Seat, Answer),
-    /// The present step takes too long, or is not wanted any more.
+    /// The current step timed out or was cancelled.
     TimeUp,
-    /// A seat's warden is no more, and its bodies with it.
+    /// The warden of this location has exited, and its bodies died with it.
     Gone(Seat),
 }
 
-/// What is to be done about it.
+/// An action that the placement state machine asks its driver to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// Write that every epoch up to this one may be in use, then say [`Event::Recorded`].
+    /// Record on disk that all epochs up to this one may be in use, then report [`Event::Recorded`].
     Record(Epoch),
-    /// Ask a seat. What was asked last is asked again until it is answered or overtaken.
+    /// Send a request to a location. The latest request is repeated until it gets a reply or is superseded.
     Tell(Seat, Ask),
-    /// The order is carried out.
+    /// The migration succeeded.
     Moved,
-    /// The order cannot be carried out; the family goes on where it was.
+    /// The migration failed, and the family continues at its source.
     NotMoved(Reason),
-    /// The family is no more: its job ends with [`Reason`].
+    /// The family is lost, and its job terminates with this [`Reason`].
     Lost(Reason),
 }
 
-/// Why an order failed, or a family was lost.
+/// The reason why a migration failed or a family was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reason {
-    /// Another order is being carried out.
+    /// Another migration is in progress.
     Busy,
-    /// It is there already.
+    /// The family is already at the destination.
     AlreadyThere,
     /// The epoch cannot be recorded.
     NotRecorded,
-    /// This was asked in vain.
+    /// This location failed to carry out this request.
     Failed(Seat, Ask),
-    /// This step took too long.
+    /// This request timed out.
     Late(Ask),
-    /// A seat's warden is no more.
+    /// The warden of this location has exited.
     Gone(Seat),
-    /// The family was lost before.
+    /// The family had already been lost.
     Lost,
 }
 
-/// What home answers to a call.
+/// Home's decision about an incoming call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Verdict {
-    /// It counts.
+    /// The call comes from the valid body and is executed.
     Execute,
-    /// Whether it counts will be known when the family runs, or goes on where it was: this is asked again then.
+    /// Hold the call, and decide again once the family runs at the destination or resumes at the source.
     Keep,
-    /// It comes from a body that does not count any more.
+    /// The call comes from a stale body and is rejected.
     Fence,
 }
 
-/// How far an order is.
+/// The phase of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Phase {
-    /// There is none.
+    /// No migration is in progress.
     Settled,
-    /// The record is being written.
+    /// The epoch record is being written to disk.
     Recording,
-    /// The next seat makes room.
+    /// The destination is preparing to receive the family.
     Preparing,
     /// Memory is sent while the family runs.
     Copying,
-    /// Its threads are being stopped.
+    /// The family's threads are being stopped.
     Stopping,
-    /// The rest of it is being sent.
+    /// The remaining memory and the registers are being sent.
     Taking,
-    /// The next seat puts it together.
+    /// The destination is assembling the bodies.
     Accepting,
-    /// Committed: the next seat lets it run.
+    /// The migration is committed, and the destination is starting the family.
     Starting,
-    /// As `Starting`, and nobody is left to take it back.
+    /// Like `Starting`, but the source is gone, so rollback is impossible.
     Bound,
-    /// It is to go on where it was.
+    /// The migration was aborted, and the family is resuming at its source.
     Resuming,
-    /// The family is no more.
+    /// The family has been lost.
     Lost,
 }

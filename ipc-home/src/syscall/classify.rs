@@ -1,15 +1,15 @@
-//! From a call with its arguments to the one thing to be done about it.
+//! Decides how a system call is handled, based on its number and arguments.
 
 use super::table::row;
 use super::vocabulary::{Arg, Class, Special};
 use super::{beyond, commands};
 
-/// Where this very call runs.
+/// Returns where the call runs, given these arguments.
 ///
-/// Commands are looked up, so `ioctl`, `fcntl`, `prctl`, `semctl` and `msgctl` never come back as themselves, and
-/// of `Sleep` and `Usage` only `Home` or `Local` remain. Numbers without a row are refused with `ENOSYS`.
+/// `ioctl`, `fcntl`, `prctl`, `semctl` and `msgctl` resolve to the class of their command. `Sleep` and `Usage` resolve
+/// to `Home` or `Local`. Numbers that are not in the table are refused with `ENOSYS`.
 ///
-/// The other specials need their handler and are handed through.
+/// Other special classes are returned unchanged, because they need their own handler.
 #[must_use]
 pub fn classify(nr: u32, args: &[u64; 6]) -> Class {
     let Some(row) = row(nr) else { return Class::Refuse(libc::ENOSYS) };
@@ -32,9 +32,9 @@ pub fn classify(nr: u32, args: &[u64; 6]) -> Class {
     }
 }
 
-/// Whether a call of this class may be sent to home and run there as it stands.
+/// Returns whether a call of this class may be sent home and executed there unchanged.
 ///
-/// The other specials reach the deputy only through their handlers.
+/// Other special classes reach the deputy only through their handlers.
 #[must_use]
 pub fn travels(class: Class) -> bool {
     match class {
@@ -47,7 +47,8 @@ pub fn travels(class: Class) -> bool {
     }
 }
 
-/// Whether an `mbind` asks only for the default or the local node, and moves no pages. That means the same on every machine.
+/// Returns whether an `mbind` requests only the default or local NUMA node and moves no pages. Such a call means the
+/// same on every machine.
 fn is_local_policy(&[_, _, mode, nodes, _, flags]: &[u64; 6]) -> bool {
     let int = |arg: u64| i32::try_from(arg & u64::from(u32::MAX));
     matches!(int(mode), Ok(libc::MPOL_DEFAULT | libc::MPOL_PREFERRED | libc::MPOL_LOCAL))
@@ -55,7 +56,7 @@ fn is_local_policy(&[_, _, mode, nodes, _, flags]: &[u64; 6]) -> bool {
         && int(flags) == Ok(0)
 }
 
-/// Whether the filter lets this very call run without the warden.
+/// Returns whether the seccomp filter lets this call run without involving the warden.
 #[must_use]
 pub fn is_unfiltered(nr: u32, args: &[u64; 6]) -> bool {
     row(nr).is_some_and(|row| gate(row.class).test(args) == Trap::Allow)
@@ -65,9 +66,9 @@ fn where_if(trap: Trap) -> Class {
     if trap == Trap::Notify { Class::Home } else { Class::Local }
 }
 
-/// The arguments of this very call: those of its row, the operand of a command filled in.
+/// Returns the argument kinds of a call from its table row, with the operand kind of its command filled in.
 ///
-/// None for a number without a row.
+/// Returns `None` if the number is not in the table.
 #[must_use]
 pub fn arguments(nr: u32, args: &[u64; 6]) -> Option<[Arg; 6]> {
     let row = row(nr)?;
@@ -79,39 +80,39 @@ pub fn arguments(nr: u32, args: &[u64; 6]) -> Option<[Arg; 6]> {
     Some(out)
 }
 
-/// What the filter does with a call.
+/// The action that the seccomp filter takes for a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trap {
-    /// Lets it run.
+    /// Lets the call run at the guest.
     Allow,
-    /// Hands it to the guest warden's listener.
+    /// Passes the call to the guest warden's seccomp listener.
     Notify,
     /// Stops the thread for its tracer.
     Trace,
 }
 
-/// What the filter looks at to choose a trap.
+/// The rule by which the seccomp filter chooses a trap for a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gate {
-    /// The number decides.
+    /// The trap depends only on the call number.
     Number(Trap),
-    /// Some bits of the low half of an argument decide: they are as given, or not.
+    /// The trap depends on whether the masked low 32 bits of an argument equal a value.
     Bits {
-        /// Which argument.
+        /// Index of the argument.
         arg: usize,
-        /// The bits.
+        /// Mask of the bits to compare.
         mask: u32,
-        /// What they are compared with.
+        /// Expected value of the masked bits.
         value: u32,
-        /// If they are equal.
+        /// Trap if the bits match.
         equal: Trap,
-        /// If they are not.
+        /// Trap if the bits do not match.
         other: Trap,
     },
 }
 
 impl Gate {
-    /// The trap for a call with these arguments.
+    /// Returns the trap for a call with these arguments.
     #[must_use]
     pub fn test(self, args: &[u64; 6]) -> Trap {
         match self {
@@ -123,9 +124,9 @@ impl Gate {
     }
 }
 
-/// How the filter treats a class.
+/// Returns the filter rule for a class of calls.
 ///
-/// What comes home is notified too: its thread waits for that.
+/// Calls that bring the program home also use `Notify`, because the thread has to wait for the migration.
 #[must_use]
 pub fn gate(class: Class) -> Gate {
     let special = match class {
@@ -177,7 +178,7 @@ const MAP_FIXED: u32 = 0x10;
 const MAP_ANONYMOUS: u32 = 0x20;
 const MAP_HUGETLB: u32 = 0x4_0000;
 const TIMER_ABSTIME: u32 = 1;
-/// A bit of every clock of processor time. The other clocks that have it are read through the vdso.
+/// This bit is set in the ID of every CPU-time clock. Other clocks with this bit are read through the vDSO.
 const PROCESSOR_CLOCK: u32 = 2;
 /// `ARCH_SHSTK_ENABLE` and the other requests about shadow stacks, without their low byte.
 const ARCH_SHSTK: u32 = 0x5000;

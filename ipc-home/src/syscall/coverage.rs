@@ -1,18 +1,18 @@
-//! The coverage table of the manual, from the one table.
+//! Generates the manual's coverage table from the system call table.
 
 use std::fmt::Write;
 
 use super::table::calls;
 use super::vocabulary::{Class, Row};
 
-/// A Markdown table: how many calls each class has, and which.
+/// Returns a Markdown table with the number and names of the calls in each class.
 #[must_use]
 pub fn markdown() -> String {
     let mut text = String::from("| calls | number | which |\n|---|---:|---|\n");
     for (title, belongs) in GROUPS {
         let names: Vec<_> = calls().filter(|row| belongs(row)).map(|row| row.name).collect();
         writeln!(text, "| {title} | {} | {} |", names.len(), names.join(", "))
-            .expect("a String takes any text");
+            .expect("writing to a String cannot fail");
     }
     text
 }

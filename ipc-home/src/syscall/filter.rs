@@ -1,4 +1,4 @@
-//! The seccomp filter of a body, generated from the table.
+//! The seccomp filter of a body, generated from the system call table.
 //!
 //! ```text
 //! architecture? ─other─> kill                  x32 bit? ─set─> kill (number -1: ENOSYS, as the kernel says)
@@ -6,8 +6,8 @@
 //! allowed by its number? ─yes─> allow          nothing but the number was looked at: the kernel caches this
 //! by number: allow, notify or trace; a few calls look at an argument as well
 //! ```
-//! No address is exempt. Calls that homing itself makes in a body are made while its tracer suspends the filter for the
-//! one thread that it holds; the body cannot.
+//! No instruction address is exempt from the filter. When homing injects a call into a body, the tracer suspends the
+//! filter for the one stopped thread. The body cannot do that itself.
 
 use std::ops::Range;
 
@@ -24,7 +24,7 @@ pub use bpf::Instruction;
 use bpf::{LEAVE, by_range, keep, land, load, return_value, skip_if_below, skip_if_equal, skip_unless_equal};
 pub use read_only::read_only_filter;
 
-/// The filter for a body.
+/// Builds the seccomp filter for a body.
 ///
 /// A trace action carries the call's number as its data.
 #[must_use]
@@ -49,7 +49,8 @@ pub fn filter_for(read_only: &[Range<u64>]) -> Vec<Instruction> {
     code
 }
 
-/// Kills on another architecture and on x32 numbers; leaves the number in the accumulator.
+/// Returns the prologue that kills the process on a foreign architecture or an x32 call number. It leaves the call
+/// number in the accumulator.
 fn guard() -> [Instruction; 8] {
     [
         load(OFFSET_ARCH),
@@ -86,7 +87,7 @@ fn action(trap: Trap, nr: u32) -> Instruction {
     })
 }
 
-/// Neighbouring numbers of equal meaning in one run; the last run reaches to the end of all numbers.
+/// Groups consecutive call numbers with the same value into runs. The last run extends to the highest possible number.
 fn runs<T: PartialEq>(meaning: impl Fn(u32) -> T) -> Vec<(u32, T)> {
     let mut runs: Vec<(u32, T)> = Vec::new();
     for nr in 0..=NR_END {
@@ -111,9 +112,11 @@ fn allowed_by_number(nr: u32) -> bool {
     gate_of(nr) == Gate::Number(Trap::Allow)
 }
 
-/// What the second search finds: the gate and, where it may trace, the number that the trace carries.
+/// Returns the leaf value for the second search: the rule and, if the rule can trace, the call number to pass to the
+/// tracer.
 ///
-/// Numbers that the first search lets through never come here: they stand as notified, so that runs are long.
+/// Numbers that the first search allows never reach the second. They are treated as `Notify` here to keep the runs
+/// long.
 fn further(nr: u32) -> (Gate, u32) {
     match gate_of(nr) {
         Gate::Number(Trap::Allow | Trap::Notify) => (Gate::Number(Trap::Notify), 0),
@@ -122,7 +125,7 @@ fn further(nr: u32) -> (Gate, u32) {
 }
 
 fn low_half(arg: usize) -> u32 {
-    OFFSET_ARGS + 8 * u32::try_from(arg).expect("a call has six arguments")
+    OFFSET_ARGS + 8 * u32::try_from(arg).expect("a system call has at most six arguments")
 }
 
 // Offsets in struct seccomp_data.

@@ -1,17 +1,17 @@
-//! Carries a call's buffers: out of the body's memory, into the deputy's slot, and back.
+//! Marshals a call's buffers from the body's memory into the deputy's slot, and back.
 //!
-//! [`gather`] reads everything a call needs at once, so that no buffer ever costs a second round trip. It lays the
-//! bytes out as they shall stand in the *slot*, a piece of the shadow thread's arena at home, and says which pointers
-//! to adjust. [`place`] checks the request and fills the slot, the call runs there, [`Placed::collect`] sends back
-//! what the kernel wrote, and [`Scatter::apply`] puts it where the program wanted it.
+//! [`gather`] reads everything that a call needs up front, so no buffer costs a second round trip. It lays the bytes
+//! out as they will appear in the *slot*, the shadow thread's part of the deputy's arena, and lists the pointers to
+//! adjust. [`place`] validates the request and fills the slot. After the call has run, [`Placed::collect`] extracts
+//! what the kernel wrote, and [`Scatter::apply`] copies it into the program's buffers.
 //!
 //! ```text
 //! slot:  | image: inputs, length cells, headers with pointers into the slot | outputs |
 //!        0                                                        image.len()         slot_bytes
 //! ```
 //!
-//! Three bounds hold for each output: what the program has room for, what the kernel says it wrote, and what the
-//! request declared. The kernel itself is never told more room than the slot has.
+//! Each output is bounded by the size of the program's buffer, by the length that the kernel reports, and by the
+//! capacity declared in the request. The kernel is never given a buffer size larger than the slot.
 
 mod buffer;
 mod contained;
@@ -39,13 +39,14 @@ pub use request::{Anchor, Filled, Fixup, Output, Place, Request, When};
 pub use scatter::{BadReply, Scatter};
 pub use split::{FileKind, Next, Split, SplitKind};
 
-/// Bytes of the payload of one call (or one piece of it): the buffer of a `read`, all buffers of a `recvmmsg`.
+/// Maximum payload of one call or one piece of a split call, such as the buffer of a `read` or all buffers of a
+/// `recvmmsg`.
 pub const PAYLOAD_BYTES: u32 = 256 * 1024;
 
-/// Bytes of a slot beside the payload: paths, addresses, control messages, length cells.
+/// Slot space for everything except the payload: paths, addresses, control messages and length fields.
 pub const HEADER_BYTES: u32 = 128 * 1024;
 
-/// Bytes of the slot that each shadow thread has in the deputy's arena.
+/// Size of the slot that each shadow thread has in the deputy's arena.
 pub const SLOT_BYTES: u32 = PAYLOAD_BYTES + HEADER_BYTES;
 
 #[cfg(test)]

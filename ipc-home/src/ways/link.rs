@@ -1,4 +1,4 @@
-//! What one guest warden has to tell another, in order, for all ways between the two.
+//! The link between two guest wardens: an ordered message queue shared by all direct channels between them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -7,7 +7,8 @@ use transport::KeyHash;
 
 use super::protocol::{Note, WayId};
 
-/// A question to another guest. Once it is answered, all that was written before has arrived, and all that was read before is known.
+/// A ping to another guest. Once it is acknowledged, all earlier writes have arrived there and all earlier reads there
+/// are known here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Probe {
     pub(super) key: KeyHash,
@@ -26,20 +27,20 @@ pub(super) enum Contact {
 pub(super) struct Link {
     pub(super) contact: Contact,
 
-    /// Frames with their tails.
+    /// Frames waiting to be sent, each with its payload.
     pub(super) unsent: VecDeque<(Vec<Note>, Vec<u8>)>,
     pub(super) pinged: u64,
     pub(super) ponged: u64,
-    /// The ping that follows the last write; `None` before it is sent.
+    /// Number of the first ping after the last write, or `None` if it has not been sent yet.
     pub(super) behind_writes: Option<u64>,
-    /// The version of the hearsay that the other one has.
+    /// Version of the [`HomeClock`] that was last sent to the peer.
     told: u64,
-    /// The last pong, and since when it is the last.
+    /// Number of the last pong, and the time since which no newer one has arrived.
     silent: Option<(u64, Instant)>,
 }
 
 impl Link {
-    /// Pings up to this number were those of earlier links.
+    /// Creates a link. Ping numbers up to `pings` were used by earlier links.
     pub(super) fn new(pings: u64) -> Link {
         Link { pinged: pings, ponged: pings, behind_writes: Some(pings), ..Link::default() }
     }
@@ -70,20 +71,21 @@ impl Link {
         self.unsent.back_mut().expect("a frame was just added")
     }
 
-    /// A link without ways is not pinged, and ends by this, too.
+    /// Returns whether no pong has arrived for `SILENCE_TIMEOUT`. A link without channels is not pinged, so it also
+    /// expires this way.
     pub(super) fn is_silent(&mut self, now: Instant) -> bool {
         self.silent.take_if(|(pong, _)| *pong != self.ponged);
         now - self.silent.get_or_insert((self.ponged, now)).1 >= SILENCE_MAX
     }
 }
 
-/// How often each guest warden has heard from home, as far as that can have led to bytes that came here. While it stays the same,
-/// the family can know of no change at home.
+/// A vector clock of how many messages each guest warden has received from home, limited to those that may have
+/// influenced the bytes received here. While it is unchanged, the family cannot know of any change at home.
 #[derive(Debug, Default)]
 pub(super) struct Hearsay {
-    /// Counts the changes.
+    /// Incremented on every change.
     pub(super) version: u64,
-    /// With the version of each.
+    /// Each warden's count, with the version at which it last changed.
     heard: BTreeMap<KeyHash, (u64, u64)>,
 }
 
@@ -101,11 +103,11 @@ impl Hearsay {
     }
 }
 
-// From here on the next frame begins.
+// A new frame is started once either of these limits is reached.
 const FRAME_NOTES: usize = 1024;
 const FRAME_BYTES: usize = 256 << 10;
 
 const WARDENS_MAX: usize = 256;
 
-/// Then the ways are folded: home may still reach both guests.
+/// A link that is silent for this long is dropped and its channels fall back, since home may still reach both guests.
 const SILENCE_MAX: Duration = Duration::from_secs(3);

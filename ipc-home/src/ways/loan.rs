@@ -1,35 +1,36 @@
-//! What a home warden decides about one end of a way, from the offer until the object has its content back.
+//! The home warden's state machine for offloading one end of a pipe or socket, from the offer until the unread data is
+//! back in the kernel object.
 
 use super::protocol::{Content, End, Order, Partner, Report, Watch, Word};
 use super::queue::{Capacity, Stretch};
 
-/// What happens to it.
+/// An input to the offload state machine.
 #[derive(Debug)]
 pub enum LoanEvent {
-    /// The end can be lent, and the other warden was told so.
+    /// The end can be offloaded, and an offer was sent to the other home warden.
     Offered(End),
-    /// It is as it was offered, and its unread bytes and watches were taken out of the kernel.
+    /// The end is unchanged since the offer, and its unread bytes and epoll watches have been removed from the kernel.
     Drained(Vec<u8>, Vec<Watch>),
-    /// It cannot be lent, or no longer.
+    /// The end cannot be offloaded, or must not stay offloaded.
     Fold,
-    /// A word of the guest; `None`: it is gone.
+    /// A report from the guest, or `None` if the guest is gone.
     Guest(Option<Report>),
-    /// A word of the other home warden; `None`: it is gone, or has declined.
+    /// A message from the other home warden, or `None` if it is gone or has declined.
     Partner(Option<Word>),
 }
 
-/// What follows.
+/// An action that the offload state machine asks the home warden to perform.
 #[derive(Debug, PartialEq, Eq)]
 pub enum LoanAction {
-    /// To the guest.
+    /// Send this command to the guest.
     Order(Order),
-    /// To the other home warden.
+    /// Send this message to the other home warden.
     Say(Word),
-    /// Look at the end once more, and drain it if that [is still wanted](Loan::wants_draining).
+    /// Recheck the end, and drain it if that [is still wanted](Offload::wants_draining).
     Drain,
-    /// Give this back to the kernel, and let go of the object.
+    /// Write these bytes and watches back to the kernel, and release the object.
     Pour(Vec<u8>, Vec<Watch>),
-    /// It is over.
+    /// The offload is finished, and its state can be dropped.
     Forget,
 }
 
@@ -46,20 +47,20 @@ enum Step {
     Over,
 }
 
-/// See [the module](super).
+/// Home's state for one offloaded end; see [the module documentation](super).
 #[derive(Debug, Default)]
 pub struct Loan {
     step: Step,
     end: Option<End>,
-    /// One of the guests has said where.
+    /// Whether one of the guests has reported its listening UDP port.
     listens: bool,
     is_held: bool,
-    /// As it was drained, and later as the guest has given it back.
+    /// The end's content: first as drained from the kernel, later as returned by the guest.
     content: Option<Content>,
     has_guest_ended: bool,
     is_folding: bool,
     partner: Option<Partner>,
-    /// Those that the partner takes this end to have.
+    /// The capacities that the partner assumes this end has.
     capacities: Option<[Capacity; 2]>,
     is_partner_held: bool,
     partner_drained: Option<Stretch>,
@@ -68,7 +69,7 @@ pub struct Loan {
 }
 
 impl Loan {
-    /// Takes in an event.
+    /// Handles one event and returns the actions to perform.
     pub fn step(&mut self, event: LoanEvent) -> Vec<LoanAction> {
         let mut actions = Vec::from_iter(self.note(event));
         self.is_folding |= self.has_guest_ended || self.partner_rest.is_some();
@@ -83,19 +84,19 @@ impl Loan {
         actions
     }
 
-    /// Whether the end is to be drained now.
+    /// Returns whether the end should be drained now.
     #[must_use]
     pub fn wants_draining(&self) -> bool {
         self.step == Step::Draining && self.content.is_none()
     }
 
-    /// Whether the guest may still answer calls although it is to stop.
+    /// Returns whether the guest has been told to fall back but may still be serving calls.
     #[must_use]
     pub fn awaits_guest(&self) -> bool {
         self.step == Step::AwaitingGuest
     }
 
-    /// The other end, once its warden has named it.
+    /// Returns the other end, once its warden has sent an offer.
     #[must_use]
     pub fn partner(&self) -> Option<&Partner> {
         self.partner.as_ref()
@@ -130,7 +131,7 @@ impl Loan {
                     Some(Report::Rest { content: Some(content), .. }) if is_lent => {
                         self.content = Some(content)
                     }
-                    // Nobody knows how far it has read, and nobody will read on.
+                    // The guest is gone, so the read position is unknown and no process will read further.
                     None if is_lent => self.content = None,
                     _ => {}
                 }
@@ -158,7 +159,8 @@ impl Loan {
         let (action, next) = match self.step {
             Step::Offering if self.is_folding => (LoanAction::Forget, Step::Over),
             Step::Holding | Step::Draining | Step::Open if self.is_folding => {
-                // A guest that has got nothing has nothing to give back, and may be out of reach.
+                // A guest that never received the content has nothing to return, and may be unreachable, so do not wait
+                // for it.
                 self.has_guest_ended |= self.step != Step::Open;
                 (LoanAction::Order(Order::Fold), Step::AwaitingGuest)
             }

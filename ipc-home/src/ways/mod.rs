@@ -1,25 +1,27 @@
-//! Direct ways: while both ends of a pipe or a Unix connection are away, its bytes go from guest to guest.
+//! Direct channels: while both ends of a pipe or Unix connection are away from home, its bytes go straight from guest
+//! to guest.
 //!
-//! The kernel's object stays at home, empty. Each end has a guest warden, which answers its calls from queues ([`Ways`]), and a
-//! home warden, which has lent it out ([`Loan`]). Both are state machines without socket, clock or process.
+//! The kernel object stays at home, empty. Each end has a guest warden that serves its calls from queues
+//! ([`Channels`]), and a home warden that has offloaded it ([`Offload`]). Both are state machines that do no I/O and
+//! read no clock.
 //!
 //! ```text
 //! guest            home               the other home
-//!  a wish ───────▶  ◀──── Offer ────▶   nobody else has either end
-//!  ◀──────── Hold                       the guests meet; calls under way are taken back, new ones wait
-//!  Held ─────────▶  ◀──── Held ─────▶   still nobody else
-//!  ◀──────── Open   ◀─── Drained ───▶   what was unread is the beginning of the queues
+//! request ───────▶  ◀──── Offer ────▶   no other process has either end
+//! ◀───────── Hold                       the guests connect; pending calls are recalled, new ones wait
+//! Held ──────────▶  ◀──── Held ─────▶   still no other process
+//! ◀───────── Open   ◀─── Drained ───▶   the unread bytes seed the queues
 //!  ⋮
-//!  ◀──────── Fold                       or the guest begins, at a call that it cannot answer
-//!  Rest ─────────▶  ◀──── Rest ─────▶   what is unread goes back into the object
-//!  ◀────── Folded   ◀──── Poured ───▶   calls go home again
+//! ◀───── FallBack                       or the guest starts it, at a call that it cannot serve
+//! Remainder ─────▶  ◀── Remainder ──▶   the unread bytes go back into the object
+//! ◀───── FellBack   ◀─── Restored ──▶   calls go home again
 //! ```
 //!
-//! 1. A way holds no more than the object takes, so it can be folded at any time.
-//! 2. A writer keeps its bytes until they are read, so folding needs no link between the guests.
-//! 3. A way has no end of file and no error: it is folded first, and home's kernel gives them.
-//! 4. Nobody hears from a family before its earlier bytes have arrived, and no writer is told of a full queue before its reader
-//!    was asked ([`Probe`]).
+//! 1. A channel buffers no more than the kernel object can hold, so it can fall back at any time.
+//! 2. A writer keeps its bytes until they are read, so falling back needs no link between the guests.
+//! 3. A channel never reports end of file or an error. It falls back first, and home's kernel reports them.
+//! 4. No other output of a family becomes visible before its earlier channel writes have arrived, and no writer sees a
+//!    full queue before its reader has been queried ([`Probe`]).
 
 mod link;
 mod loan;

@@ -1,4 +1,4 @@
-//! What the four wardens of a way say to each other.
+//! Messages between the four wardens (two home, two guest) that take part in a direct channel.
 
 use std::net::IpAddr;
 
@@ -8,146 +8,151 @@ use transport::text::Text;
 
 use super::queue::{Capacity, Stretch};
 
-/// One end of a way, as its home warden numbers them.
+/// ID of one end of a direct channel, assigned by its home warden.
 pub type WayId = u64;
 
-/// A descriptor at home.
+/// A file descriptor of a process at home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Descriptor {
-    /// Whose it is.
+    /// PID of the process that holds the descriptor.
     pub pid: u32,
-    /// Its number.
+    /// Descriptor number.
     pub fd: i32,
 }
 
-/// All that the calls on one end depend on. Whatever changes it folds the way first.
+/// All state that calls on one end depend on. The channel falls back before any of it changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
-    /// Its descriptors, and whether each blocks.
+    /// The descriptors that refer to this end, each with whether it is blocking.
     pub holders: Vec<(Descriptor, bool)>,
-    /// The epoll instances that may watch it: those of its holders that have one descriptor, which no other instance watches.
+    /// The epoll instances that may watch this end: those that belong to its holders, have a single descriptor, and are
+    /// not watched by another instance.
     pub epolls: Vec<Descriptor>,
-    /// For what it reads.
+    /// Capacity of the direction that this end reads.
     pub inbound: Capacity,
-    /// For what it writes.
+    /// Capacity of the direction that this end writes.
     pub outbound: Capacity,
-    /// The other end's `sockaddr`, as `recvmsg` gives it.
+    /// The other end's `sockaddr`, as `recvmsg` returns it.
     pub sender: Vec<u8>,
 }
 
-/// The other end.
+/// Identifies the other end of a channel and its guest warden.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Partner {
-    /// Its number.
+    /// Channel ID of the other end.
     pub way: WayId,
-    /// Of its guest warden.
+    /// Key hash of the other end's guest warden.
     pub key: KeyHash,
-    /// Where home reaches that.
+    /// IP address at which home reaches that guest warden.
     pub ip: IpAddr,
-    /// The name of its guest.
+    /// Name of the other end's guest node.
     pub node: Text,
 }
 
-/// An entry of an epoll instance. The guest keeps it while the way is open.
+/// An entry of an epoll instance. The guest maintains it while the channel is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watch {
-    /// The instance.
+    /// The epoll instance.
     pub epoll: Descriptor,
-    /// What it watches, in the same process.
+    /// The watched descriptor, in the same process.
     pub fd: i32,
-    /// `EPOLLIN` and the like; the flags for edges and single shots lie above these bits.
+    /// Event mask (`EPOLLIN` and so on). `EPOLLET` and `EPOLLONESHOT` lie outside these 16 bits.
     pub events: u16,
-    /// What the program gets with them.
+    /// User data that the program receives with the events.
     pub data: u64,
 }
 
-/// What is in one end: taken out of home's kernel, and given back to it.
+/// The buffered data and epoll watches of one end. They are taken from home's kernel on offload and returned on
+/// fallback.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
-    /// What it has yet to read.
+    /// Bytes that this end has not read yet.
     pub inbound: Stretch,
-    /// What it has written and the other end may not have read.
+    /// Bytes that this end has written and the other end may not have read.
     pub outbound: Stretch,
-    /// Who watches it.
+    /// The epoll entries that watch this end.
     pub watches: Vec<Watch>,
 }
 
-/// From a home to its guest.
+/// A channel command from a home warden to its guest warden.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
-    /// Meet the partner, and then send no more calls on this end.
+    /// Connect to the partner, then stop forwarding calls on this end to home.
     Hold(End, Partner),
-    /// The partner waits at this port.
+    /// Connect to the partner, which listens on this UDP port.
     Dial(u16),
-    /// Answer them.
+    /// Start serving calls locally, with this initial content.
     Open(Content),
-    /// Stop, and send the rest.
+    /// Stop serving calls, and send the remaining content home.
     Fold,
-    /// Forward them again.
+    /// The fallback is complete: forward calls to home again.
     Folded,
-    /// The `Watches` have come in time.
+    /// Acknowledges that a `Watches` report arrived in time.
     Noted,
 }
 
-/// From a guest to its home.
+/// A channel report from a guest warden to its home warden.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
-    /// It waits for the partner at this port.
+    /// The guest is listening for the partner on this UDP port.
     Listens(u16),
-    /// No call on this end is at home, and none will come.
+    /// No call on this end is pending at home, and no more will be sent.
     Held,
-    /// It answers none any more.
+    /// The guest has stopped serving calls and returns the remaining content.
     Rest {
-        /// None if it has not heard `Open`.
+        /// The remaining content, or `None` if the guest never received `Open`.
         content: Option<Content>,
-        /// How many reads and writes it has answered.
+        /// Number of reads and writes that the guest served.
         calls: u64,
     },
-    /// These replace those of the rest, unless that is poured already.
+    /// Replaces the watches sent with `Remainder`, unless home has already restored those.
     Watches(Vec<Watch>),
 }
 
-/// From one home warden to the other, or through two relays: none of these may grow.
+/// A message between two home wardens, sent directly or through two relays. The format is frozen: no variant may gain
+/// fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Word {
-    /// Mine can be lent.
+    /// The sender's end can be offloaded.
     Offer {
-        /// A descriptor of your end.
+        /// A descriptor of the receiver's end.
         yours: Descriptor,
-        /// Of your end.
+        /// Inode of the receiver's end.
         inode: u64,
-        /// Those of your end, inbound first.
+        /// Capacities of the receiver's end, inbound first.
         capacities: [Capacity; 2],
-        /// Where mine is.
+        /// Location of the sender's end.
         mine: Partner,
     },
-    /// As my guest has said.
+    /// The sender's guest is listening on this UDP port.
     Listens(u16),
-    /// As my guest has said.
+    /// The sender's guest has stopped forwarding calls on its end.
     Held,
-    /// Your end had written this, and mine has yet to read it.
+    /// Bytes that the receiver's end had written and the sender's end has not read yet.
     Drained(Stretch),
-    /// The way is folded; my end has written this last.
+    /// The channel is falling back; these are the last bytes that the sender's end wrote.
     Rest(Stretch),
-    /// My end has all that it is to read, and I have closed my descriptors.
+    /// The sender's end has all its unread data back, and the sender has closed its descriptors.
     Poured,
 }
 
-/// From guest to guest; a frame has a list of them. Ways have the receiver's numbers.
+/// A message between two guest wardens. A frame carries a list of them. Channel IDs are the receiver's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Note {
-    /// My end takes bytes.
+    /// The sender's end is ready to receive bytes.
     Opened(WayId),
-    /// So many bytes of the frame's tail were written.
+    /// This many bytes of the frame's tail were written to the channel.
     Written(WayId, usize),
-    /// All before this position was read.
+    /// All bytes before this position have been read.
     Read(WayId, u64),
-    /// Bytes have come when my end was folded already: they are safe only when yours is, too.
+    /// Bytes arrived after the sender's end had fallen back. They are delivered only once the receiver's end falls back
+    /// too.
     Missed(WayId),
-    /// Asks for a `Pong`, behind every `Read` that is due.
+    /// Requests a `Pong`, to be sent after all pending `Read` messages.
     Ping(u64),
-    /// All before the `Ping` of this number has arrived.
+    /// Everything sent before the `Ping` with this number has arrived.
     Pong(u64),
-    /// What follows was written after this guest warden had heard from home so often.
+    /// A vector clock entry: the following bytes were written after this guest warden's count of messages from home had
+    /// reached this value.
     Heard(KeyHash, u64),
 }

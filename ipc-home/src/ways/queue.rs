@@ -1,24 +1,25 @@
-//! The unread bytes of one direction, and how many the kernel would take.
+//! The queue of unread bytes for one direction of a channel, with a model of the kernel's buffer limits.
 
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// The kind of an object with the size of its buffer: `F_GETPIPE_SZ`, or the sender's `SO_SNDBUF`.
+/// The type of a kernel object with its buffer size: `F_GETPIPE_SZ`, or the sender's `SO_SNDBUF`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Capacity {
-    /// The other direction of a pipe.
+    /// The unused direction of a pipe.
     None,
     /// A pipe.
     Pipe(usize),
     /// A stream socket.
     Stream(usize),
-    /// A seqpacket socket. In a queue each packet has its length before it.
+    /// A seqpacket socket. In a queue, each packet is prefixed with its length.
     Packets(usize),
 }
 
 impl Capacity {
-    /// Whether a way can stand for it: the rest of both directions has to fit one message.
+    /// Returns whether a direct channel supports this size. The remaining data of both directions must fit in one
+    /// message.
     #[must_use]
     pub fn is_usual(self) -> bool {
         match self {
@@ -29,14 +30,14 @@ impl Capacity {
         }
     }
 
-    /// No more than the kernel would count for such bytes of a queue.
+    /// Returns a lower bound on the buffer space that the kernel would charge for these queued bytes.
     #[must_use]
     pub fn charge(self, bytes: &[u8]) -> usize {
         let count = if let Capacity::Packets(_) = self { packets(bytes).count() } else { 0 };
         bytes.len() + count * PACKET_CHARGE_BYTES
     }
 
-    /// The most that a queue has.
+    /// Returns the maximum number of bytes that a queue can hold.
     #[must_use]
     pub fn bytes_max(self) -> usize {
         match self {
@@ -48,18 +49,18 @@ impl Capacity {
     }
 }
 
-/// Bytes of one direction, with the position of the first since the way was opened.
+/// A range of bytes from one direction of a channel, with its stream position.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stretch {
-    /// The position.
+    /// Stream position of the first byte, counted from the opening of the channel.
     pub at: u64,
-    /// The bytes.
+    /// The data.
     #[serde(with = "transport::wire::bytes")]
     pub bytes: Vec<u8>,
 }
 
 impl Stretch {
-    /// Adds what another has behind the end of this one, unless no writer can have got rid of so much.
+    /// Appends the part of `later` that follows this chunk, unless the total exceeds what any writer could have queued.
     pub(super) fn extend(&mut self, later: &Stretch, capacity: Capacity) {
         let known = self.at.saturating_add(self.bytes.len() as u64).checked_sub(later.at);
         let new = known.and_then(|known| later.bytes.get(usize::try_from(known).ok()?..));
@@ -68,13 +69,13 @@ impl Stretch {
     }
 }
 
-/// A packet as it stands in a queue.
+/// Encodes a packet for a queue by prefixing its length.
 #[must_use]
 pub fn packet(bytes: &[u8]) -> Vec<u8> {
     [&u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes(), bytes].concat()
 }
 
-/// The whole packets at the beginning of such bytes.
+/// Iterates over the complete length-prefixed packets at the start of `bytes`.
 pub fn packets(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = bytes.split_first_chunk()?;
@@ -84,27 +85,27 @@ pub fn packets(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The writer and the reader have one each.
+/// The unread bytes of one direction. The writer and the reader each keep a copy.
 #[derive(Debug)]
 pub struct Queue {
     pub(crate) capacity: Capacity,
-    /// The position of the first unread byte.
+    /// Stream position of the first unread byte.
     pub(super) at: u64,
     bytes: Vec<u8>,
-    /// So many of them are read.
+    /// Number of leading bytes in `bytes` that have already been read.
     skipped: usize,
-    /// Where each packet ends.
+    /// End position of each queued packet.
     ends: VecDeque<u64>,
 }
 
 impl Queue {
-    /// Empty, at position 0.
+    /// Creates an empty queue at position 0.
     #[must_use]
     pub fn new(capacity: Capacity) -> Queue {
         Queue { capacity, at: 0, bytes: Vec::new(), skipped: 0, ends: VecDeque::new() }
     }
 
-    /// All that is in it.
+    /// Returns all unread bytes.
     #[must_use]
     pub fn unread(&self) -> &[u8] {
         &self.bytes[self.skipped..]
@@ -129,7 +130,7 @@ impl Queue {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// What one read can get: the next packet, or all bytes.
+    /// Returns the data available to one read: the next packet, or all bytes.
     pub(crate) fn front(&self) -> Option<&[u8]> {
         match self.capacity {
             Capacity::Packets(_) => packets(self.unread()).next(),
@@ -137,12 +138,12 @@ impl Queue {
         }
     }
 
-    /// A read has got so many bytes; the rest of a packet is dropped.
+    /// Removes the `bytes` that a read returned. The rest of a partly read packet is dropped.
     pub(super) fn consume(&mut self, bytes: usize) {
         self.advance(self.ends.front().copied().unwrap_or(self.at + bytes as u64));
     }
 
-    /// All before this position is read.
+    /// Marks everything before position `to` as read.
     pub(super) fn advance(&mut self, to: u64) {
         let bytes =
             usize::try_from(to.saturating_sub(self.at)).unwrap_or(usize::MAX).min(self.unread().len());
@@ -151,12 +152,13 @@ impl Queue {
         while self.ends.pop_front_if(|end| *end <= self.at).is_some() {}
     }
 
-    /// No more than the kernel would count for it: a program that never waits at home must not wait here.
+    /// Returns a lower bound on the buffer space that the kernel would charge, so that a program that never blocks at
+    /// home does not block here.
     pub(super) fn charge(&self) -> usize {
         self.unread().len() + self.ends.len() * PACKET_CHARGE_BYTES
     }
 
-    /// How many of so many bytes a write gets rid of now.
+    /// Returns how many of `wanted` bytes a write can queue without blocking.
     #[must_use]
     pub fn takes(&self, wanted: usize) -> usize {
         let room = self.capacity.bytes_max().saturating_sub(self.charge());
@@ -169,7 +171,7 @@ impl Queue {
         }
     }
 
-    /// As `poll` says.
+    /// Returns whether `poll` would report the queue as writable.
     pub(crate) fn is_writable(&self) -> bool {
         match self.capacity {
             Capacity::None => false,
@@ -181,8 +183,8 @@ impl Queue {
 
 const LENGTH_BYTES: usize = 4;
 
-/// A stream socket that is not quite full takes one more buffer, which has less than this.
+/// A nearly full stream socket accepts one more buffer, which is smaller than this.
 const STREAM_EXCESS_BYTES: usize = 40 << 10;
 
-/// The kernel counts at least this for a packet beside its bytes, and for both together at most twice their sum.
+/// The kernel's minimum overhead per packet. It charges at most twice the sum of this and the packet's length.
 const PACKET_CHARGE_BYTES: usize = 572;

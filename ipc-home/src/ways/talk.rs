@@ -1,5 +1,5 @@
-//! The home wardens of a way talk over a Unix connection of its own, whose end tells of a death. Where the other end has
-//! another home, the relay of ports stands in for its warden.
+//! The connection between the two home wardens of a direct channel. Each channel has its own Unix connection, whose
+//! closing signals that the peer has died. If the other end has a different home, the relay acts as its warden.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -18,22 +18,22 @@ use transport::frame::{Reader, Writer};
 
 use super::protocol::Word;
 
-/// The process that traces one, as a home warden does its deputies.
+/// Returns the PID of the process that traces `pid`. For a deputy, this is its home warden.
 #[must_use]
 pub fn tracer(pid: u32) -> Option<u32> {
     procfs::status_value(&pid.to_string(), "TracerPid").ok()?.parse().ok().filter(|tracer| *tracer != 0)
 }
 
-/// Whether a process looks like a relay; only a [call] tells for sure.
+/// Returns whether a process's command line looks like a relay's. Only [`connect`] can confirm it.
 #[must_use]
 pub fn is_relay(pid: u32) -> bool {
     procfs::text(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.split('\0').nth(1) == Some(RELAY_VERB))
 }
 
-/// Hands over each warden that calls, with its pid.
+/// Listens for other wardens, and passes each connection with the peer's PID to `on_connection`.
 ///
 /// # Errors
-/// The kernel's.
+/// Fails if the socket cannot be bound or configured.
 pub fn listen(node: NodeId, called: impl Fn(UnixStream, u32) + 'static) -> io::Result<()> {
     let address = SocketAddr::from_abstract_name(name(node, std::process::id()))?;
     let listener = std::os::unix::net::UnixListener::bind_addr(&address)?;
@@ -50,7 +50,7 @@ pub fn listen(node: NodeId, called: impl Fn(UnixStream, u32) + 'static) -> io::R
     Ok(())
 }
 
-/// `None` if this process is no home warden, or one that knows no ways.
+/// Connects to a home warden. Returns `None` if the process is not one, or does not support direct channels.
 #[must_use]
 pub fn call(node: NodeId, pid: u32) -> Option<UnixStream> {
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
@@ -62,7 +62,8 @@ pub fn call(node: NodeId, pid: u32) -> Option<UnixStream> {
     (peer == pid).then_some(stream)
 }
 
-/// Tells each word that comes, and then the end; hangs up when the result is dropped.
+/// Spawns tasks that pass each received message to `on_message`, followed by `None` when the connection closes. Returns
+/// the sender for outgoing messages; dropping it closes the connection.
 pub fn converse(stream: UnixStream, heard: impl Fn(Option<Word>) + 'static) -> mpsc::UnboundedSender<Word> {
     let ((reader, writer), (say, mut said)) = (stream.into_split(), mpsc::unbounded_channel());
     spawn_local(async move {

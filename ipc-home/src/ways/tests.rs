@@ -1,4 +1,5 @@
-//! Four wardens and a connection, in virtual time: messages take any time, and ways are folded, cut and opened again at any step.
+//! Simulates the four wardens of one connection in virtual time. Messages have arbitrary delays, and channels can fall
+//! back, lose their link and reopen at any step.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use super::protocol::{Descriptor, End, Note, Order, Partner, Report, WayId, Word
 use super::queue::Capacity;
 use super::{Loan, LoanAction, LoanEvent, Output, Phase, Probe, Ways};
 
-/// A program with its two wardens, and what is on its way to each.
+/// A program with its two wardens, and the messages in flight to them.
 struct Side {
     ways: Ways,
     loans: BTreeMap<WayId, Loan>,
@@ -19,13 +20,13 @@ struct Side {
     reports: VecDeque<(WayId, Option<Report>)>,
     words: VecDeque<(WayId, Option<Word>)>,
     frames: VecDeque<(Vec<Note>, Vec<u8>)>,
-    /// Unread in home's kernel.
+    /// Unread bytes in home's kernel.
     kernel: VecDeque<u8>,
     written: usize,
     read: usize,
-    /// With what it had written then.
+    /// Pending barrier probes, with the number of bytes written when the barrier was set.
     barrier: Option<(Vec<Probe>, usize)>,
-    /// So much the other side may know to be written.
+    /// Number of bytes that the other side may know have been written.
     told: usize,
     is_dead: bool,
 }
@@ -98,7 +99,7 @@ impl World {
         assert!(own.kernel.len() <= CAPACITY.bytes_max());
     }
 
-    /// One of seven things that a warden does.
+    /// Performs one of the seven possible warden steps.
     fn work(&mut self, at: usize, what: usize) -> Option<()> {
         let [own, other] = self.sides.get_disjoint_mut([at, 1 - at]).unwrap();
         match what {
@@ -158,14 +159,14 @@ impl World {
         };
         assert!(
             got.iter().copied().eq((own.read..own.read + got.len()).map(byte)),
-            "wrong bytes at {}",
+            "wrong bytes at offset {}",
             own.read
         );
         own.read += got.len();
-        assert!(got.len() == wanted || own.read >= other.told, "a read misses what it may know of");
+        assert!(got.len() == wanted || own.read >= other.told, "a read missed bytes that the reader knows were written");
     }
 
-    /// The program tells the other by some other means how far it is.
+    /// The program informs the other side, out of band, how much it has written.
     fn tell(&mut self, at: usize) {
         let own = &mut self.sides[at];
         own.barrier.get_or_insert_with(|| (own.ways.barrier(None), own.written));
@@ -204,7 +205,7 @@ impl World {
     }
 }
 
-/// Returns how many reads were direct.
+/// Runs one simulation and returns the number of reads served by a direct channel.
 fn play(seed: [u8; 16]) -> usize {
     let (mut world, mut chance) = (World::new(), TestRng::from_seed(RngAlgorithm::XorShift, &seed));
     (0..4000).for_each(|_| world.step(&mut chance));
@@ -213,7 +214,7 @@ fn play(seed: [u8; 16]) -> usize {
         (0..70).for_each(|turn| _ = world.work(turn % 2, turn % 7));
     }
     for at in 0..2 {
-        assert!(world.sides[at].loans.is_empty(), "an idle way is folded");
+        assert!(world.sides[at].loans.is_empty(), "an idle channel must fall back");
         if !world.sides[at].is_dead {
             world.read(at, usize::MAX);
             let (own, other) = (&world.sides[at], &world.sides[1 - at]);

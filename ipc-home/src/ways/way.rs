@@ -1,27 +1,27 @@
-//! One end of a way at its guest.
+//! One end of a direct channel at its guest.
 
 use std::time::{Duration, Instant};
 
 use super::protocol::{Content, Descriptor, End, Note, Partner, Report, Watch};
 use super::queue::{Capacity, Queue};
 
-/// How far it is. Calls wait in each phase that does not say otherwise.
+/// The lifecycle phase of a channel end. Calls block in every phase unless noted otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// The guests have yet to meet; calls go home.
+    /// The guests are not connected yet, and calls are still forwarded to home.
     Linking,
-    /// Calls that are at home are taken back.
+    /// Calls that are pending at home are being recalled.
     Recalling,
-    /// Home's content is to come.
+    /// Waiting for home to send the buffered content.
     Held,
-    /// The other end has not got its content yet.
+    /// This end has its content, but the other end does not yet.
     Filled,
-    /// Calls are answered here.
+    /// Calls are served at this guest.
     Open,
-    /// Home has the rest.
+    /// The channel is falling back, and the remaining content has been sent home.
     Folding,
-    /// For so long that the other guest may be out of reach. The end is neither readable nor writable, so that a server goes on
-    /// with its other clients.
+    /// The fallback is taking so long that the other guest may be unreachable. The end polls as neither readable nor
+    /// writable, so that a server can continue with its other clients.
     Stalled,
 }
 
@@ -33,18 +33,18 @@ pub(crate) struct Way {
     pub(crate) inbound: Queue,
     pub(crate) outbound: Queue,
     pub(crate) watches: Vec<Watch>,
-    /// Home has yet to give them, or to say that it has their last change.
+    /// Whether home has yet to send the watches, or to acknowledge their latest change.
     pub(crate) awaits_watches: bool,
     pub(super) calls: u64,
-    /// What it would wait for: one for each reply, and one for as many bytes as the way holds.
+    /// Estimated round trips that the program waits for: one per reply, plus one per full buffer of data.
     pub(super) round_trips: f64,
     has_asked: bool,
-    /// Bytes of it have come too late.
+    /// Whether bytes written to this end arrived after the other end had fallen back.
     pub(super) was_missed: bool,
     is_partner_open: bool,
-    /// The charge of what was read since the writer was last told.
+    /// Buffer space freed by reads that have not been acknowledged to the writer yet.
     untold: usize,
-    /// Its phase and calls, and since when they are so.
+    /// The last observed phase and call count, and the time since which they are unchanged.
     unchanged: Option<((Phase, u64), Instant)>,
 }
 
@@ -82,7 +82,7 @@ impl Way {
         }
     }
 
-    /// The word for home, the first time.
+    /// Starts the fallback and returns the report for home. Returns `None` if it has already started.
     pub(super) fn fold(&mut self) -> Option<Report> {
         if self.phase >= Phase::Folding {
             return None;
@@ -96,7 +96,7 @@ impl Way {
         Some(Report::Rest { content, calls: self.calls })
     }
 
-    /// What was written.
+    /// Keeps a copy of written bytes until the reader acknowledges them.
     pub(super) fn keep(&mut self, bytes: &[u8]) {
         self.outbound.push(bytes);
         self.has_asked = true;
@@ -116,7 +116,8 @@ impl Way {
         self.round_trips += bytes as f64 / capacity.bytes_max() as f64;
     }
 
-    /// Tells the writer what was read. Unless it asks, not while it takes the queue for nearly empty anyway.
+    /// Returns a read acknowledgement for the writer. Unless the writer requested one, it is deferred while the
+    /// writer's queue is nearly empty anyway.
     pub(super) fn receipt(&mut self, is_asked: bool) -> Option<Note> {
         let may_wait = self.untold + self.inbound.charge() >= NEARLY_EMPTY_BYTES;
         (self.untold > 0 && (is_asked || may_wait)).then(|| {
@@ -125,7 +126,8 @@ impl Way {
         })
     }
 
-    /// Whether nothing has happened for too long. An idle way would only tie two families together.
+    /// Returns whether the channel has made no progress for too long. An idle channel would only tie two families
+    /// together.
     pub(super) fn is_overdue(&mut self, now: Instant) -> bool {
         let present = (self.phase, self.calls);
         self.unchanged.take_if(|(former, _)| *former != present);
@@ -137,14 +139,14 @@ impl Way {
         self.end.holders.contains(&(descriptor, true))
     }
 
-    /// Those of the wanted events of `poll` that hold.
+    /// Returns those of the `wanted` poll events that are ready.
     pub(crate) fn ready(&self, wanted: u16) -> u16 {
         let readable = if self.inbound.front().is_some() { READABLE } else { 0 };
         let writable = if self.outbound.is_writable() { self.writable() } else { 0 };
         if self.phase == Phase::Open { (readable | writable) & wanted } else { 0 }
     }
 
-    /// Whether one of them is missing for want of room.
+    /// Returns whether `wanted` includes a write event that is not ready because the queue is full.
     pub(crate) fn lacks_room(&self, wanted: u16) -> bool {
         self.phase == Phase::Open && wanted & self.writable() != 0 && !self.outbound.is_writable()
     }
@@ -161,7 +163,7 @@ impl Way {
 const READABLE: u16 = (libc::POLLIN | libc::POLLRDNORM).cast_unsigned();
 const WRITABLE: u16 = (libc::POLLOUT | libc::POLLWRNORM).cast_unsigned();
 
-/// With less than this, a queue of any usual capacity is writable.
+/// Below this fill level, a queue of any supported capacity is writable.
 const NEARLY_EMPTY_BYTES: usize = 16 << 10;
 
 const IDLE_MAX: Duration = Duration::from_secs(5);

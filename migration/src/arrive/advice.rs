@@ -1,16 +1,16 @@
-//! The final `madvise` state of a process that arrives.
+//! Restores the final `madvise` state of an arriving process.
 //!
-//! New mappings get their advice when they are made. But the program may have given or withdrawn advice since a mapping was made
-//! here: during the pre-copy or, for the files that a deputy keeps, at any time while it was away.
+//! New mappings get their advice when they are created. But the program may have changed the advice since then: during
+//! the pre-copy or, for file mappings that a deputy keeps, at any time while it was away.
 
 use crate::arrive::mappings::advise;
 use crate::process::batch::Batch;
 use crate::process::foothold::Foothold;
 use crate::travel::image::{Advice, Backing, Layout, Vma};
 
-/// Sets or clears each kind of advice, with one call for each run of mappings that agree in it.
+/// Sets or clears each kind of advice, with one call for each run of consecutive mappings that have the same value.
 pub(crate) fn renew(batch: &mut Batch, layout: &Layout, foothold: Foothold) {
-    // A call passes over unmapped addresses, but must not reach mappings that are not the program's.
+    // A call may span unmapped addresses, but must not cover the kernel's or homing's own mappings.
     let foreign: Vec<u64> =
         layout.special.iter().map(|vma| vma.start).chain([foothold.range().start]).collect();
     let are_neighbours = |one: &Vma, next: &Vma| !foreign.iter().any(|at| (one.end..next.start).contains(at));
@@ -24,14 +24,14 @@ pub(crate) fn renew(batch: &mut Batch, layout: &Layout, foothold: Foothold) {
             batch.attempt(libc::SYS_madvise, [first.start, last.end - first.start, advice, 0, 0, 0]);
         }
     }
-    // Advice on huge pages cannot be cleared.
+    // Huge page advice cannot be cleared, so it is only set.
     let is_kept = |vma: &&Vma| matches!(vma.backing, Backing::Home | Backing::Shared { .. });
     for vma in layout.vmas.iter().filter(is_kept).filter(|vma| vma.advice.huge || vma.advice.no_huge) {
         advise(batch, vma);
     }
 }
 
-/// For each kind, the argument of `madvise` that gives a mapping its state.
+/// For each kind of advice, a function that returns the `madvise` argument that restores it.
 const KINDS: [fn(&Advice) -> i32; 5] = [
     |advice| if advice.dont_fork { libc::MADV_DONTFORK } else { libc::MADV_DOFORK },
     |advice| if advice.wipe_on_fork { libc::MADV_WIPEONFORK } else { libc::MADV_KEEPONFORK },

@@ -1,4 +1,4 @@
-//! Turning a vessel into a body: everything of the image that is not memory.
+//! Turns a stub process into a body by restoring everything in the image except memory.
 
 use std::collections::HashMap;
 use std::fs;
@@ -18,63 +18,65 @@ use crate::travel::image::{ProcessImage, ThreadImage};
 use crate::travel::reports::Reports;
 use crate::vdso::{Datum, Vdso};
 
-/// One instruction of a seccomp filter (`struct sock_filter`), handed in as a value: what it decides is not known here.
+/// One instruction of a seccomp filter (`struct sock_filter`). The caller supplies the filter; this crate does not
+/// interpret it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FilterInstruction {
-    /// Operation.
+    /// BPF opcode.
     pub code: u16,
-    /// Jump if true.
+    /// Jump offset if the condition is true.
     pub jt: u8,
-    /// Jump if false.
+    /// Jump offset if the condition is false.
     pub jf: u8,
-    /// Operand.
+    /// Immediate operand.
     pub k: u32,
 }
 
-/// A thread of a body that stands still.
+/// A stopped thread of a body.
 #[derive(Debug)]
 pub struct BodyThread {
-    /// Its thread id at home, and in the family's namespace.
+    /// Thread ID at home, which is also the ID in the family's PID namespace.
     pub tid: u32,
-    /// The thread as the warden sees it.
+    /// The warden's ptrace handle for the thread.
     pub task: Stopped,
 }
 
-/// A rebuilt process, ready to run: every thread stands where the original one stood.
+/// A restored process that is ready to run, with every thread stopped where the original thread stopped.
 #[derive(Debug)]
 pub struct Body {
-    /// The process.
+    /// Handles to the process.
     pub vessel: Settled,
-    /// Where its trapped calls are read and answered.
+    /// The seccomp listener on which its trapped system calls are received and answered.
     pub listener: OwnedFd,
-    /// The leader first.
+    /// All threads, with the thread group leader first.
     pub threads: Vec<BodyThread>,
 }
 
-/// What remains of a vessel once its threads have their own life.
+/// The process-wide handles that remain of a stub process once its threads are restored.
 #[derive(Debug)]
 pub struct Settled {
-    /// The pid at home.
+    /// The PID at home.
     pub pid: u32,
-    /// The pid as the warden sees it.
+    /// The PID in the warden's namespace.
     pub outer: u32,
-    /// Names the process without the risk of reuse.
+    /// A pidfd, which refers to the process without the risk of PID reuse.
     pub pidfd: OwnedFd,
-    /// `/proc/OUTER/mem`.
+    /// The open `/proc/PID/mem` of the process.
     pub memory: fs::File,
-    /// Missing pages, forks and writes.
+    /// Source of userfaultfd events: missing pages, forks and writes.
     pub reports: Reports,
-    /// Where it has code of this kernel.
+    /// Location of this kernel's vDSO code in the process.
     pub vdso: Vdso,
-    /// What it can share with others of its family.
+    /// The shared memory of the process's family.
     pub shared: SharedMemory,
 }
 
 impl Body {
-    /// Completes a vessel. Its pages may still be written meanwhile, but must be there before a thread is resumed.
+    /// Builds a body from a stub process. Pages may still be written concurrently, but must be in place before any
+    /// thread is resumed.
     ///
     /// # Errors
-    /// Each step's.
+    /// Fails if any restore step fails.
     pub fn complete(
         vessel: Vessel,
         image: &ProcessImage,
@@ -88,7 +90,7 @@ impl Body {
         work.process(image, 0)?;
         let listener = work.install(filter, &pidfd)?;
         init.keep(listener.as_fd()).map_err(BuildError::Descriptor)?;
-        // Only a hint for the scheduler: older kernels do without.
+        // This is only a scheduler hint, which older kernels do not support.
         let _ = seccomp::wake_on_this_cpu(listener.as_fd());
         for thread in image.threads.iter().skip(1) {
             work.new_thread(thread.tid)?;
@@ -125,7 +127,7 @@ impl Body {
     }
 }
 
-/// Gives a thread its registers, last of all.
+/// Restores a thread's registers and signal mask. This must be the last step for the thread.
 pub(crate) fn settle(work: Work<'_>, thread: &ThreadImage) -> Result<(Stopped, fs::File), BuildError> {
     let Work { remote, memory, .. } = work;
     let task = remote.release()?;
@@ -136,25 +138,25 @@ pub(crate) fn settle(work: Work<'_>, thread: &ThreadImage) -> Result<(Stopped, f
 }
 
 impl Work<'_> {
-    /// Writes what the kernel says of a clock to where home's vdso reads it.
+    /// Reads a clock with an injected call and stores the result where home's vDSO code expects it.
     fn tell(&mut self, at: u64, datum: Datum) -> Result<(), BuildError> {
         let Some((call, clock)) = datum.question() else { return Ok(()) };
         let scratch = self.foothold.scratch();
         let args = [u64::from(clock.unsigned_abs()), scratch, 0, 0, 0, 0];
-        self.remote.must("asking for the time", call, args)?;
+        self.remote.must("reading the clock", call, args)?;
         let mut answer = [0; 16];
         self.memory.read_exact_at(&mut answer, scratch)?;
         Ok(self.memory.write_all_at(&answer, at)?)
     }
 
-    /// Puts the filter in place; the listener's number does not stay in the process.
+    /// Installs the seccomp filter and returns its listener. The process does not keep the listener's descriptor.
     fn install(&mut self, filter: &[FilterInstruction], pidfd: &OwnedFd) -> Result<OwnedFd, BuildError> {
         let scratch = self.foothold.scratch();
         let code: Vec<u8> = filter.iter().flat_map(|step| step.to_bytes()).collect();
         self.put(0, &[filter.len() as u64, scratch + FILTER_AT].map(u64::to_le_bytes).concat())?;
         self.put(FILTER_AT, &code)?;
         let args = [seccomp::SET_MODE_FILTER, seccomp::LISTENER_FLAGS, scratch, 0, 0, 0];
-        let number = self.remote.must("installing the filter", libc::SYS_seccomp, args)?;
+        let number = self.remote.must("installing the seccomp filter", libc::SYS_seccomp, args)?;
         fetch(&mut self.remote, pidfd, number)
     }
 
@@ -173,7 +175,7 @@ impl Work<'_> {
         self.put(0, &args.map(u64::to_le_bytes).concat())?;
         self.put(CLONE_ARGS_BYTES, &tid.to_le_bytes())?;
         let args = [scratch, CLONE_ARGS_BYTES, 0, 0, 0, 0];
-        // A thread that has just ended may hold its id for a moment.
+        // A thread that has just exited may still hold its ID for a moment.
         for _ in 0..TAKEN_RETRIES {
             match self.remote.call(libc::SYS_clone3, args)? {
                 Ok(_) => return Ok(()),

@@ -1,16 +1,15 @@
-//! The control groups of families: what each may take of its guest.
+//! Per-family cgroups, which limit the resources that a family may use on its guest.
 //!
 //! ```text
 //! the group that systemd delegates; without one, the nearest above the warden that may have limited subgroups
-//! └── homing-guest-NODE-WARDEN   one family: its memory, its threads, its weight for the processors
+//! └── homing-guest-NODE-WARDEN   one family: its memory limit, task limit and CPU weight
 //! ```
-//! The first process of a family enters them before it starts any other, and as the last one it leaves and removes them:
-//! so they vanish with the family, whatever has ended its warden. Where no group can be made, as in most containers,
-//! there are the limits of processes alone; `homing doctor` says so.
+//! A family's first process enters the cgroups before it starts any other. It is also the last to exit, and then leaves
+//! and removes them, so they disappear with the family however its warden ended. Where no cgroup can be created, as in
+//! most containers, only the per-process resource limits apply; `homing doctor` reports this.
 //!
-//! Versions 1 and 2 of control groups are a few files in a directory. No crate is worth it for those: `cgroups-rs` needs
-//! some ninety packages, a client of D-Bus among them, `libcgroups` the formats of containers, and `controlgroup` knows
-//! version 1 only.
+//! The cgroup v1 and v2 interfaces are just a few files, so no crate is used: `cgroups-rs` needs about ninety packages
+//! including a D-Bus client, `libcgroups` needs the container formats, and `controlgroup` supports only v1.
 
 mod delegation;
 mod hierarchy;
@@ -33,19 +32,19 @@ pub use hierarchy::CONTROLLERS;
 use hierarchy::{Hierarchy, groups_of, hierarchies, hierarchies_with};
 pub use tree::{Tree, entrance};
 
-/// The groups of one family, one in each hierarchy that limits something here.
+/// The cgroups of one family: one in each hierarchy that has a relevant controller.
 #[derive(Debug, Default)]
 pub struct Groups {
     hierarchies: Vec<Hierarchy>,
-    /// What it is called in each of them.
+    /// Name of the cgroup, the same in every hierarchy.
     name: String,
     limits: Vec<(&'static str, String)>,
     nice: u8,
 }
 
 impl Groups {
-    /// Those of the family that this process is the warden of, which may have so much memory, and gives way to others as
-    /// nice(1) says, by up to 19. None is made yet.
+    /// Describes the cgroups for the family of this warden process, with the given memory limit and nice value (at most
+    /// 19). Nothing is created yet.
     #[must_use]
     pub fn of_family(node: NodeId, memory_bytes: u64, nice: u8) -> Groups {
         let nice = nice.min(19);
@@ -55,22 +54,22 @@ impl Groups {
             ("memory.max", memory.clone()),
             ("memory.swap.max", "0".to_owned()),
             ("memory.limit_in_bytes", memory.clone()),
-            // With the swap.
+            // Limit for memory plus swap.
             ("memory.memsw.limit_in_bytes", memory),
             ("pids.max", tasks),
-            // Between groups these count, and the priorities of processes do not.
+            // CPU time is divided between cgroups by these weights, not by the nice values of their processes.
             ("cpu.weight.nice", nice.to_string()),
             ("cpu.shares", shares(nice).to_string()),
         ];
         Groups { hierarchies: hierarchies(), name, limits, nice }
     }
 
-    /// What a family's processes begin with.
+    /// Returns the initial nice value of the family's processes.
     pub(crate) fn nice(&self) -> i32 {
         self.nice.into()
     }
 
-    /// How many processes of the family the kernel has killed for want of memory.
+    /// Returns how many of the family's processes the OOM killer has killed.
     #[must_use]
     pub fn memory_kills(&self) -> u64 {
         let dirs = self.hierarchies.iter().map(|hierarchy| hierarchy.roof.join(&self.name));
@@ -78,15 +77,16 @@ impl Groups {
         files.filter_map(|file| count(&fs::read_to_string(file).ok()?)).sum()
     }
 
-    /// Enters the groups, with all that this process starts from now on. Where that fails, the family has no such limits.
+    /// Creates the cgroups and moves this process, and so all its future children, into them. Where that fails, the
+    /// family runs without those limits.
     pub(crate) fn enter(&self) -> WayOut {
         sweep();
         let doors = self.hierarchies.iter().filter_map(|hierarchy| {
-            // Whoever sweeps just now may take a new group for one that is left.
+            // Retry, because a concurrent cleanup may remove the new cgroup as stale.
             let tried = (1..ATTEMPTS_MAX).map(|_| self.enter_one(hierarchy)).find(Result::is_ok);
             let door = tried.unwrap_or_else(|| self.enter_one(hierarchy));
             let dir = hierarchy.roof.display();
-            door.inspect_err(|error| tracing::warn!(%dir, %error, "a family has no control group here")).ok()
+            door.inspect_err(|error| tracing::warn!(%dir, %error, "cannot create a cgroup for the family; its limits do not apply")).ok()
         });
         WayOut(doors.collect())
     }
@@ -108,7 +108,7 @@ impl Groups {
     }
 }
 
-/// The way out of a family's groups for a process that does not see them any more.
+/// Open handles with which a process can leave and remove a family's cgroups after it has lost access to their paths.
 #[derive(Debug)]
 pub(crate) struct WayOut(Vec<Door>);
 
@@ -121,16 +121,16 @@ struct Door {
 }
 
 impl WayOut {
-    /// Must stay open.
+    /// Returns the descriptors that must be kept open.
     pub(crate) fn descriptors(&self) -> impl Iterator<Item = RawFd> {
         self.0.iter().flat_map(|door| [door.roof.as_raw_fd(), door.own.as_raw_fd()])
     }
 
-    /// Leaves the groups, and removes them as soon as the last process of the family is gone.
+    /// Leaves the cgroups, and removes them as soon as the family's last process has exited.
     pub(crate) fn leave(self) {
         let deadline = Instant::now() + END_LIMIT;
         for Door { roof, name, mut own } in self.0 {
-            // What cannot be left stays for the next family to sweep.
+            // If leaving fails, the cgroup remains until the next family cleans it up.
             let _ = own.write_all(b"0");
             while unlinkat(&roof, &name, AtFlags::REMOVEDIR) == Err(Errno::BUSY) && Instant::now() < deadline
             {
@@ -140,25 +140,25 @@ impl WayOut {
     }
 }
 
-/// Removes the groups of families that have ended at one blow, with the process that was to do it.
+/// Removes stale cgroups of families that were killed together with the process responsible for removing them.
 pub fn sweep() {
     // Wardens of versions that ignore systemd create their groups as if there were none.
     let all =
         [Delegation::current(), Delegation::Unmanaged].into_iter().flat_map(|one| hierarchies_with(&one));
     let roofs: BTreeSet<PathBuf> = all.map(|hierarchy| hierarchy.roof).collect();
     let groups = roofs.into_iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
-    // The kernel keeps those that have a process.
+    // The kernel refuses to remove cgroups that still contain a process.
     groups.filter(|group| is_family(group)).for_each(|group| drop(fs::remove_dir(group)));
 }
 
-/// Lets the families of these bodies have next to no processor time, or what they get again. It holds at once, wherever their
-/// wardens were started from.
+/// Throttles the families of these bodies to almost no CPU time, or lifts the throttle. It takes effect immediately,
+/// whichever cgroup their wardens were started in.
 ///
-/// By a quota and not by a weight, which counts only among groups of the same parent, and would let threads wait for
-/// seconds for the moment that they need to stop for a move.
+/// This uses a quota and not a weight. A weight counts only among sibling cgroups, and could make threads wait seconds
+/// for the CPU time that they need to stop for a migration.
 ///
 /// # Errors
-/// The kernel's.
+/// Fails if a cgroup file cannot be written.
 pub fn yield_processors(bodies: impl Iterator<Item = u32>, yields: bool) -> io::Result<()> {
     let [of_version_2, of_version_1] = if yields { YIELDING } else { UNLIMITED };
     let families: BTreeSet<PathBuf> = bodies.flat_map(family_groups).collect();
@@ -168,13 +168,13 @@ pub fn yield_processors(bodies: impl Iterator<Item = u32>, yields: bool) -> io::
     })
 }
 
-/// The groups of the family that a body belongs to.
+/// Returns the cgroups of the family that a body belongs to.
 fn family_groups(body: u32) -> impl Iterator<Item = PathBuf> {
     let groups = groups_of(body).into_iter();
     groups.filter_map(|group| group.ancestors().find(|dir| is_family(dir)).map(Path::to_owned))
 }
 
-/// What control groups can limit here, of [`CONTROLLERS`].
+/// Returns those of [`CONTROLLERS`] that are usable on this node.
 #[must_use]
 pub fn controllers() -> Vec<&'static str> {
     let found = hierarchies();
@@ -195,45 +195,45 @@ fn memory_left_in(group: &Path) -> Option<u64> {
     versions.into_iter().find_map(|(limit, usage)| Some(number(limit)?.saturating_sub(number(usage)?)))
 }
 
-/// Whether a group belongs to one family.
+/// Returns whether a cgroup directory belongs to a family.
 fn is_family(group: &Path) -> bool {
     group.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(PREFIX.as_bytes()))
 }
 
-/// The weight of a group that is as nice as a process: each step takes a fifth of it, as the kernel's own table does.
+/// Converts a nice value to `cpu.shares`. Each step lowers the weight by a fifth, as in the kernel's own table.
 fn shares(nice: u8) -> u64 {
     ((0..nice).fold(1_024_000, |thousandths, _| thousandths * 4 / 5) + 500) / 1000
 }
 
-/// Lets the groups below have the controllers of this one, in version 2.
+/// Enables the controllers for the children of this cgroup (v2 only).
 fn hand_down(dir: &Path) {
     for controller in CONTROLLERS {
-        // One that is not there leaves the group without its files.
+        // If a controller is unavailable, the child cgroup just lacks its files.
         let _ = write_if_there(&dir.join("cgroup.subtree_control"), &format!("+{controller}"));
     }
 }
 
-/// A file that is not there belongs to another version, or to a controller of another hierarchy.
+/// Writes a control file if it exists. A missing file belongs to the other cgroup version or to another hierarchy.
 fn write_if_there(file: &Path, value: &str) -> io::Result<()> {
     if file.exists() { fs::write(file, value) } else { Ok(()) }
 }
 
-/// From the text of one of [`MEMORY_EVENTS`].
+/// Parses the OOM kill count from one of the [`MEMORY_EVENTS`] files.
 fn count(events: &str) -> Option<u64> {
     events.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse().ok())
 }
 
-/// A twentieth of a processor: microseconds of the kernel's usual period of a tenth of a second.
+/// CPU quota of 5 % of one core for cgroup v2 and v1, in microseconds per default period of 100 ms.
 const YIELDING: [&str; 2] = ["5000 100000", "5000"];
 const UNLIMITED: [&str; 2] = ["max 100000", "-1"];
 
-/// As many as `RLIMIT_NPROC` allows the family's user.
+/// Maximum number of tasks in a family, the same as `RLIMIT_NPROC` of the family's user.
 pub(crate) const TASKS_MAX: u64 = 4096 + 256;
 const PREFIX: &str = "homing-guest-";
-/// Of version 1 and 2.
+/// The files that contain the OOM kill count, in cgroup v1 and v2.
 const MEMORY_EVENTS: [&str; 2] = ["memory.oom_control", "memory.events"];
 const ATTEMPTS_MAX: u32 = 5;
-/// For the last processes of a family, which the kernel ends.
+/// How long to wait for the kernel to kill a family's last processes.
 const END_LIMIT: Duration = Duration::from_secs(10);
 const END_PAUSE: Duration = Duration::from_millis(5);
 

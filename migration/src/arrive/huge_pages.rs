@@ -12,7 +12,7 @@ use crate::travel::pages::{PAGE, Run};
 
 /// Prevents huge pages in the blocks in which these empty ranges begin.
 pub(crate) fn prevent(remote: &mut Remote<'_>, layout: &Layout, holes: &[Run]) -> Result<(), TraceError> {
-    // A read of any other page might wait for home.
+    // Reading any other kind of page could block on a fetch from home.
     let is_anonymous = |page: &u64| {
         let vma = layout.vmas.get(layout.vmas.partition_point(|vma| vma.end <= *page));
         vma.is_some_and(|vma| vma.start <= *page && matches!(vma.backing, Backing::Zero | Backing::Stack))

@@ -1,17 +1,17 @@
-//! The family's init: PID 1 of its namespace, which ends everything there when the guest warden is gone.
+//! The family's init: PID 1 of its namespace, which kills every process there when the guest warden exits.
 //!
-//! It holds duplicates of every seccomp listener and userfaultfd of the family. A dying process's descriptors are
-//! closed before its tracees are killed: without the duplicates a body would see ENOSYS or a page of zeros in between
-//! (54 of 150 in a measurement, 0 of 200 with them).
+//! It holds duplicates of every seccomp listener and userfaultfd of the family. The kernel closes a dying warden's
+//! descriptors before it kills the tracees, so without the duplicates a body could briefly see ENOSYS or a page of
+//! zeros.
 //!
 //! ```text
 //!  user namespace of the node │ user namespace of the family
 //!   warden ──▶ spawner ───────┼──▶ empty process ──▶ (userfaultfd) ──▶ confined ──▶ body
 //!      └───────────────────────┼──▶ init
 //! ```
-//! Two processes do it, since a userfaultfd that serves the kernel's own accesses, too, can only be made by root of the
-//! node: so empty processes start with the node's user namespace, by a spawner outside, and leave it in
-//! [`crate::arrive::vessel`] before anything of the program is in them.
+//! Two helper processes are needed, because only the node's root user can create a userfaultfd that also handles
+//! kernel-mode faults. A spawner therefore starts stub processes in the node's user namespace, and they leave it in
+//! [`crate::arrive::vessel`] before they contain anything of the program.
 
 mod founding;
 mod word;
@@ -27,27 +27,27 @@ use crate::sys::{Errno, fds, signal, spawn};
 /// How far the family's clocks are ahead of the machine's own, in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClockOffsets {
-    /// Of CLOCK_MONOTONIC.
+    /// Offset of CLOCK_MONOTONIC.
     pub monotonic_ns: i64,
-    /// Of CLOCK_BOOTTIME.
+    /// Offset of CLOCK_BOOTTIME.
     pub boottime_ns: i64,
 }
 
-/// Why a family's init did not start.
+/// An error from starting a family's init.
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
-    /// A step of the process that says it.
+    /// A setup step failed in this process.
     #[error("{what}")]
     Step {
-        /// In words.
+        /// Description of the step.
         what: &'static str,
-        /// The kernel's reason.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// A namespace, a mount or a fork.
+    /// A namespace operation, a mount or a fork failed.
     #[error(transparent)]
     Namespaces(#[from] NamespaceError),
-    /// What another process has said, or how it has ended.
+    /// The error text or exit status of a helper process.
     #[error("{0}")]
     Founding(String),
 }
@@ -58,7 +58,7 @@ impl InitError {
     }
 }
 
-/// The warden's handle to a family's init and to what starts processes for it.
+/// The warden's handle to a family's init and spawner.
 #[derive(Debug)]
 pub struct FamilyInit {
     spawner: OwnedFd,
@@ -68,15 +68,15 @@ pub struct FamilyInit {
 }
 
 impl FamilyInit {
-    /// Makes the family's namespaces (user, pid, time, net, mount, ipc, uts, cgroup) with an empty root and starts their
-    /// init. The family's user is one that this node does not know and no living family has. All of it is in the control
-    /// groups, which vanish with it. Its processes can share as much memory as
-    /// this.
+    /// Creates the family's namespaces (user, pid, time, net, mount, ipc, uts, cgroup) with an empty root, and starts
+    /// their init. The family gets a user ID that neither this node nor any other running family uses. All its
+    /// processes run in the given cgroups, which are removed with the family, and may share up to `shared_bytes_max`
+    /// bytes of memory.
     ///
-    /// The caller must still have a single thread. Its own namespaces do not change.
+    /// The caller must still be single-threaded. Its own namespaces do not change.
     ///
     /// # Errors
-    /// When a namespace or a process cannot be made.
+    /// Fails if a namespace or a process cannot be created.
     pub fn start(
         offsets: ClockOffsets,
         groups: &Groups,
@@ -84,9 +84,9 @@ impl FamilyInit {
     ) -> Result<FamilyInit, InitError> {
         let map = std::fs::read_to_string("/proc/self/uid_map");
         let shared =
-            SharedMemory::up_to(shared_bytes_max).map_err(InitError::step("making shared memory"))?;
+            SharedMemory::up_to(shared_bytes_max).map_err(InitError::step("creating the family's shared memory"))?;
         let user = family_user(&map.map_err(InitError::step("reading /proc/self/uid_map"))?);
-        let pair = || fds::socket_pair().map_err(InitError::step("making a socket pair"));
+        let pair = || fds::socket_pair().map_err(InitError::step("creating a socket pair"));
         let ((spawner, theirs), (init, of_init)) = (pair()?, pair()?);
         let founder = namespaces::fork_child(|| {
             let way_out = groups.enter();
@@ -102,14 +102,14 @@ impl FamilyInit {
             status
         })?;
         drop((theirs, of_init));
-        word::hear(spawner.as_fd(), founder, "making the family's namespaces")?;
+        word::hear(spawner.as_fd(), founder, "creating the family's namespaces")?;
         Ok(FamilyInit { spawner, init, user, shared })
     }
 
-    /// Starts an empty process under `pid`; it waits for its body, with all rights of the caller so far.
+    /// Starts a stub process with the given PID and returns its pidfd. The stub still has all privileges of the caller.
     ///
     /// # Errors
-    /// The kernel's; EEXIST while the pid is taken, EPIPE when the init is gone.
+    /// The kernel's error: EEXIST while the PID is in use, EPIPE if the init has exited.
     pub fn spawn(&self, pid: u32) -> Result<OwnedFd, Errno> {
         fds::send(self.spawner.as_fd(), &pid.to_le_bytes(), None)?;
         let mut reply = [0; 4];
@@ -120,29 +120,29 @@ impl FamilyInit {
         }
     }
 
-    /// Gives the init a duplicate of a descriptor to hold as long as the family lives.
+    /// Passes a duplicate of a descriptor to the init, which holds it open as long as the family exists.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if the descriptor cannot be sent.
     pub fn keep(&self, fd: BorrowedFd<'_>) -> Result<(), Errno> {
         fds::send(self.init.as_fd(), &[KEEP], Some(fd))
     }
 
-    /// What its processes share.
+    /// Returns the family's shared memory.
     #[must_use]
     pub fn shared(&self) -> &SharedMemory {
         &self.shared
     }
 
-    /// The user and group of all its processes.
+    /// Returns the user ID, which is also the group ID, of the family's processes.
     #[must_use]
     pub fn user(&self) -> u32 {
         self.user
     }
 }
 
-/// A user of the family alone: above all that a machine gives to people and services, or near the end of what a
-/// container was given.
+/// Chooses a user ID for the family alone, given the text of `uid_map`: above the IDs that machines give to people and
+/// services, or near the end of a container's ID range.
 fn family_user(map: &str) -> u32 {
     let last = map.lines().filter_map(|line| {
         let mut numbers = line.split_whitespace().filter_map(|word| word.parse::<u64>().ok());
@@ -160,7 +160,7 @@ fn family_user(map: &str) -> u32 {
     u32::try_from(user).unwrap_or(u32::MAX - 1)
 }
 
-/// The init itself. Its exit status is seen by nobody.
+/// Main loop of the init process. Its exit status is ignored.
 fn serve(socket: BorrowedFd<'_>) -> i32 {
     if spawn::close_others(&[socket.as_raw_fd()]).is_err() {
         return 1;
@@ -178,7 +178,7 @@ fn serve(socket: BorrowedFd<'_>) -> i32 {
     0
 }
 
-/// What starts the family's empty processes. They are its children, and nobody asks how they ended.
+/// Main loop of the spawner, which starts the family's stub processes as its children. Their exit statuses are ignored.
 fn serve_spawns(socket: BorrowedFd<'_>, stub: BorrowedFd<'_>) {
     let mut pid = [0; 4];
     loop {
@@ -198,14 +198,14 @@ fn serve_spawns(socket: BorrowedFd<'_>, stub: BorrowedFd<'_>) {
     }
 }
 
-/// Where the users of families begin: above SSSD's mapped IDs (up to 2,000,200,000), subordinate IDs and systemd's ranges for
-/// containers, and with all of them below systemd's foreign range and 2^31.
+/// First user ID for families. It lies above SSSD's mapped IDs (up to 2,000,200,000), subordinate IDs and systemd's
+/// container ranges, and all family IDs stay below systemd's foreign range and 2^31.
 const FAMILY_USERS: u64 = 0x7800_0000;
-/// Distributions give local accounts lower IDs.
+/// Distributions give local accounts IDs below this value.
 const LOCAL_USERS_END: u64 = 1 << 20;
 /// The kernel's own limit (`PID_MAX_LIMIT`).
 const PIDS_MAX: u64 = 1 << 22;
-/// Of users at the end of a small range.
+/// Number of IDs at the end of a small ID range from which family users are chosen.
 const SMALL_RANGE: u64 = 4096;
 const KEEP: u8 = 1;
 

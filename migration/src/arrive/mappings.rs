@@ -1,4 +1,4 @@
-//! The calls that give a process a mapping, and all that its program has said about it.
+//! Injected calls that recreate a mapping with its protection, advice, locks and guard pages.
 
 use std::ops::Range;
 
@@ -24,8 +24,8 @@ pub(crate) fn map(batch: &mut Batch, vma: &Vma) {
     advise(batch, vma);
 }
 
-/// Writable room elsewhere for the content of a mapping. The kernel refuses more of that than the machine has, unless it is told
-/// to reserve nothing: so it is for sparse memory, and for large reservations of addresses.
+/// Returns a writable staging mapping at another address for the content of `vma`. The kernel refuses writable mappings
+/// larger than the machine's memory, so sparse memory and large address reservations get `MAP_NORESERVE`.
 pub(crate) fn stand_in(vma: &Vma, Range { start, end }: Range<u64>) -> Vma {
     let is_reservation =
         vma.protection & libc::PROT_WRITE.unsigned_abs() == 0 && vma.len() >= RESERVATION_BYTES_MIN;
@@ -34,13 +34,13 @@ pub(crate) fn stand_in(vma: &Vma, Range { start, end }: Range<u64>) -> Vma {
     Vma { start, end, protection, advice, backing: vma.backing }
 }
 
-/// Gives a stand-in that has moved to its place the protection and the advice of the mapping.
+/// Restores the protection and advice of a staging mapping that has been moved to its final address.
 pub(crate) fn restore(batch: &mut Batch, vma: &Vma) {
-    batch.must("protecting", libc::SYS_mprotect, [vma.start, vma.len(), vma.protection.into(), 0, 0, 0]);
+    batch.must("setting memory protection", libc::SYS_mprotect, [vma.start, vma.len(), vma.protection.into(), 0, 0, 0]);
     advise(batch, vma);
 }
 
-/// Repeats the advice that the program has given.
+/// Reapplies the `madvise` advice that the program has given.
 pub(crate) fn advise(batch: &mut Batch, vma: &Vma) {
     let Advice { dont_fork, wipe_on_fork, dont_dump, huge, no_huge, no_reserve: _, locked: _, hints: _ } =
         vma.advice;
@@ -52,29 +52,30 @@ pub(crate) fn advise(batch: &mut Batch, vma: &Vma) {
         (no_huge, libc::MADV_NOHUGEPAGE),
     ];
     for (_, advice) in wanted.into_iter().filter(|(set, _)| *set) {
-        // Advice is not content: a kernel without it loses speed only.
+        // Advice does not affect content, so a kernel that lacks it only loses speed.
         batch.attempt(libc::SYS_madvise, [vma.start, vma.len(), advice as u64, 0, 0, 0]);
     }
 }
 
-/// Locks what was locked, as far as the limits here allow it. That comes last, since locked pages cannot be dropped, and touches
-/// no page, since some may have to be fetched.
+/// Locks the mappings that were locked, as far as this node's limits allow. Call this last, because locked pages cannot
+/// be dropped. It faults no pages in, because some may have to be fetched from home.
 pub(crate) fn lock(batch: &mut Batch, layout: &Layout) {
     for vma in layout.vmas.iter().filter(|vma| vma.advice.locked) {
         batch.attempt(libc::SYS_mlock2, [vma.start, vma.len(), libc::MLOCK_ONFAULT.into(), 0, 0, 0]);
     }
 }
 
-/// Makes pages as if they had never been written, also in a deputy whose new mappings are locked by `mlockall`.
+/// Discards pages, as if they had never been written. This also works in a deputy whose new mappings are locked by
+/// `mlockall`.
 pub(crate) fn drop_pages(batch: &mut Batch, gone: &[Run]) {
     for run in gone {
         let args = [run.start, run.bytes() as u64, libc::MADV_DONTNEED_LOCKED as u64, 0, 0, 0];
-        batch.must("dropping pages", libc::SYS_madvise, args);
+        batch.must("discarding pages", libc::SYS_madvise, args);
     }
 }
 
-/// Has these pages fault again, if this kernel tells them from others: otherwise the program could not leave again. It runs
-/// as well without.
+/// Reinstalls guard pages, but only if this kernel's pagemap can report them; otherwise the program could not migrate
+/// again. The program also runs without them.
 pub(crate) fn guard(remote: &mut Remote<'_>, layout: &Layout) -> Result<(), TraceError> {
     if pagemap::guard() == 0 {
         return Ok(());
@@ -98,5 +99,5 @@ pub(crate) fn unguard(batch: &mut Batch, range: Range<u64>) {
 const GUARD_INSTALL: u64 = 102;
 const GUARD_REMOVE: u64 = 103;
 
-/// Any machine lets a process map less.
+/// Minimum size at which a non-writable mapping counts as an address reservation. Any machine can map less than this.
 const RESERVATION_BYTES_MIN: u64 = 1 << 30;

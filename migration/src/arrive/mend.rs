@@ -1,9 +1,9 @@
-//! Making one mapping of memory that must be one.
+//! Merges a mapping that has ended up split into several VMAs.
 //!
-//! A mapping that a program made while its memory was already being copied may lie across two former ones. The receiver
-//! kept pages of both, and the kernel never joins memory whose pages were first written in different mappings. The
-//! program would notice: `mremap` over both parts fails with EFAULT. So such a mapping is made anew and its pages are
-//! copied, which is rare.
+//! A mapping that the program created during the pre-copy may span two earlier ones. The receiver has kept pages of
+//! both, and the kernel never merges memory whose pages were first written in different mappings. The program would
+//! notice, because `mremap` across both parts fails with EFAULT. In this rare case the mapping is recreated and its
+//! pages are copied.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -18,10 +18,10 @@ use crate::sys::pagemap::{self, PRESENT, Query, SWAPPED, ZERO};
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages;
 
-/// Looks at every anonymous mapping of a process that stands still, and mends those that are in parts.
+/// Checks every anonymous mapping of a stopped process, and recreates those that are split.
 ///
 /// # Errors
-/// When the process dies or has no memory.
+/// Fails if the process dies or runs out of memory.
 pub(crate) fn whole(remote: &mut Remote<'_>, pid: u32, layout: &Layout) -> Result<(), BuildError> {
     let starts: Vec<u64> = procfs::maps(pid)?.into_iter().map(|map| map.start).collect();
     let is_broken = |vma: &&Vma| {
@@ -60,13 +60,13 @@ fn make_anew(remote: &mut Remote<'_>, pid: u32, vma: &Vma) -> Result<(), BuildEr
     if let Some(restore) = huge_pages {
         batch.attempt(libc::SYS_prctl, restore);
     }
-    batch.must("moving mended memory", libc::SYS_mremap, moving(at, vma.len(), vma.start));
+    batch.must("moving a merged mapping into place", libc::SYS_mremap, moving(at, vma.len(), vma.start));
     restore(&mut batch, vma);
     Ok(batch.run(remote)?)
 }
 
-/// Below the foothold's candidates and what is staged, where programs map nothing.
+/// Temporary address for the copy. It lies below the reserved regions and the staging area, where programs map nothing.
 const WORKSHOP: u64 = 0x1100_0000_0000;
 const ALIGN: u64 = 1 << 30;
-/// 1 MiB.
+/// Number of pages copied per batch (1 MiB).
 const PAGES_AT_ONCE: u32 = 256;

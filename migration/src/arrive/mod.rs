@@ -1,4 +1,5 @@
-//! Into a process: an empty one with the right number, its mappings and threads, and what it may take of its node.
+//! The restore side of a migration: creates a stub process with the right PID, rebuilds its mappings and threads, and
+//! limits its resources.
 
 mod advice;
 pub mod body;

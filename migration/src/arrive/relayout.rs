@@ -1,29 +1,29 @@
-//! From the mappings that a process has to those that it must have, without losing the pages of those that stay.
+//! Transforms a process's current mappings into a target layout, keeping the pages of mappings that remain.
 
 use crate::process::batch::Batch;
 use crate::travel::image::{Backing, Vma};
 
-/// A mapping that is there.
+/// A mapping that currently exists in the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Held {
-    /// First byte.
+    /// Start address.
     pub start: u64,
-    /// One past the last byte.
+    /// End address (exclusive).
     pub end: u64,
-    /// `PROT_*`.
+    /// Protection as `PROT_*` bits.
     pub protection: u32,
-    /// Only memory of the same kind can stay.
+    /// What backs the mapping. It can be kept only if the target has the same kind.
     pub kind: Kind,
 }
 
-/// What a mapping shows.
+/// The kind of memory that backs a mapping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Memory of the process alone.
+    /// Private anonymous memory.
     Own,
-    /// A file at home, or its watched stand-in at a guest.
+    /// A file mapping at home, or the userfaultfd-backed mapping that replaces it at a guest.
     FromHome,
-    /// Shared memory: which, and where that would begin.
+    /// Shared memory: the object's number, and the address that its offset 0 would have.
     Shared { memory: u64, base: u64, writes: bool },
 }
 
@@ -45,27 +45,28 @@ impl From<&Vma> for Held {
     }
 }
 
-/// One change.
+/// One change to the address space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Nothing is there any more.
+    /// Unmap the range.
     Unmap(u64, u64),
-    /// The same memory with another protection.
+    /// Change the protection of the range.
     Protect(u64, u64, u32),
-    /// New memory.
+    /// Create a new mapping.
     Map(Vma),
 }
 
 impl Step {
-    /// Makes the change, except for new memory, which each side has its own way to map: that is returned.
+    /// Adds the step's call to `batch`. A new mapping is returned instead, because home and guest create mappings
+    /// differently.
     pub(crate) fn change(self, batch: &mut Batch) -> Option<Vma> {
         match self {
             Step::Unmap(start, end) => {
-                batch.must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0]);
+                batch.must("unmapping memory", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0]);
             }
             Step::Protect(start, end, protection) => {
                 let args = [start, end - start, u64::from(protection), 0, 0, 0];
-                batch.must("protecting", libc::SYS_mprotect, args);
+                batch.must("setting memory protection", libc::SYS_mprotect, args);
             }
             Step::Map(vma) => return Some(vma),
         }
@@ -73,8 +74,8 @@ impl Step {
     }
 }
 
-/// The changes in an order in which each is possible: whatever is of the same kind at the same addresses stays.
-/// Both lists are sorted.
+/// Returns the steps that turn `existing` into `wanted`, in an executable order. Memory of the same kind at the same
+/// addresses is kept. Both lists must be sorted.
 pub(crate) fn plan(held: &[Held], wanted: &[Vma]) -> Vec<Step> {
     let mut steps = Vec::new();
     for there in held {
@@ -165,8 +166,8 @@ mod tests {
         assert_eq!(plan(&parts, &joined), [Step::Protect(0x2000, 0x3000, 3)]);
     }
 
-    /// Whatever the two layouts are, applying the plan to the first gives the second, and no step touches memory that
-    /// another one has given its final form.
+    /// For any two layouts, applying the plan to the first yields the second, and no step touches memory that another
+    /// step has already finalised.
     #[test]
     fn every_plan_leads_to_what_is_wanted() {
         let mut state = 7u64;

@@ -1,7 +1,8 @@
 //! Memory that the processes of a family share at their guest.
 //!
-//! All of it lies in one file in memory, which every process of the family inherits: each has a part far from the others, larger than
-//! any will be. So a mapping of it is one call, also in a body that runs, and its place in the file tells what it shows.
+//! All shared memory objects lie in one memfd that every process of the family inherits. Each object has its own slot,
+//! which is larger than any object can be. Mapping an object therefore takes one call, even in a running body, and the
+//! file offset of a mapping identifies the object.
 
 use std::fs::File;
 use std::io;
@@ -20,18 +21,19 @@ use crate::procfs;
 use crate::travel::image::{Backing, Vma};
 use crate::travel::shared;
 
-/// The handle to it, shared by whoever maps, reads or fills it.
+/// A cloneable handle to a family's shared memory file.
 #[derive(Clone, Debug)]
 pub struct SharedMemory(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     file: File,
-    /// For those who may only read.
+    /// The same file opened read-only, for read-only mappings.
     read_only: File,
-    /// In the order of their parts; a part that was given back is used again.
+    /// The objects, indexed by slot. Released slots are reused.
     memories: Mutex<Vec<Option<Memory>>>,
-    /// The sum of the sizes may be so much: it is not the family's control group that pays for what comes from elsewhere.
+    /// Limit on the total size of all objects. It is needed because pages that arrive from another node are not charged
+    /// to the family's cgroup.
     bytes_max: u64,
 }
 
@@ -42,13 +44,13 @@ struct Memory {
 }
 
 impl SharedMemory {
-    /// None yet, of so many bytes at most.
+    /// Creates an empty shared memory file whose objects may total `bytes_max` bytes.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if the memfd cannot be created.
     pub fn up_to(bytes_max: u64) -> io::Result<SharedMemory> {
         let flags = MemfdFlags::CLOEXEC;
-        // Where `vm.memfd_noexec` is 2, there are no others; before Linux 6.3 there are none of these.
+        // `NOEXEC_SEAL` is required where `vm.memfd_noexec` is 2, but unknown before Linux 6.3.
         let made = memfd_create(NAME, flags | MemfdFlags::NOEXEC_SEAL).or_else(|error| match error {
             Errno::INVAL => memfd_create(NAME, flags),
             error => Err(error),
@@ -59,21 +61,21 @@ impl SharedMemory {
         Ok(SharedMemory(Arc::new(Inner { file, read_only, memories: Mutex::default(), bytes_max })))
     }
 
-    /// What every process of the family inherits, under [`WRITABLE`] and [`READABLE`].
+    /// Returns the descriptors that every process of the family inherits as [`WRITABLE_FD`] and [`READABLE_FD`].
     pub(crate) fn descriptors(&self) -> [RawFd; 2] {
         [self.0.file.as_raw_fd(), self.0.read_only.as_raw_fd()]
     }
 
-    /// The file with the content of all.
+    /// Returns the file that holds all shared memory objects.
     #[must_use]
     pub fn file(&self) -> &File {
         &self.0.file
     }
 
-    /// Makes room for one, or as much as that. Returns where it lies.
+    /// Allocates or resizes the object with this number, and returns its byte range in the file.
     ///
     /// # Errors
-    /// When the family may not have so much.
+    /// Fails if the family's shared memory limit would be exceeded.
     pub fn make_room(&self, number: u64, bytes: u64) -> io::Result<Range<u64>> {
         let mut memories = self.lock();
         let others =
@@ -83,7 +85,7 @@ impl SharedMemory {
             .or_else(|| memories.iter().position(Option::is_none))
             .unwrap_or(memories.len());
         if is_too_much || at as u64 >= PARTS_MAX {
-            return Err(io::Error::other("its shared memory is more than a family may have here"));
+            return Err(io::Error::other("its shared memory exceeds this node's limit for one family"));
         }
         match memories.get_mut(at) {
             Some(part) => *part = Some(Memory { number, bytes }),
@@ -93,7 +95,7 @@ impl SharedMemory {
         Ok(start..start + bytes)
     }
 
-    /// Where one lies that there is room for.
+    /// Returns the byte range of an object in the file, if it is allocated.
     #[must_use]
     pub fn place(&self, number: u64) -> Option<Range<u64>> {
         let memories = self.lock();
@@ -102,13 +104,13 @@ impl SharedMemory {
         Some(start..start + memories[at]?.bytes)
     }
 
-    /// The numbers of all, mapped or not.
+    /// Returns the numbers of all allocated objects, mapped or not.
     #[must_use]
     pub fn numbers(&self) -> Vec<u64> {
         self.lock().iter().flatten().map(|memory| memory.number).collect()
     }
 
-    /// Gives one back that nobody will see again; false if it is not here, or stays.
+    /// Frees an object that no process will use again. Returns false if it is not allocated or cannot be freed.
     #[must_use]
     pub fn release(&self, number: u64) -> bool {
         let mut memories = self.lock();
@@ -117,36 +119,36 @@ impl SharedMemory {
         shared::free(self.file(), start..start + PART_BYTES).is_ok() && memories[at].take().is_some()
     }
 
-    /// The numbers of those that a process has mapped.
+    /// Returns the numbers of the objects that a process has mapped.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the process has exited.
     pub fn mapped_in(&self, outer: u32) -> io::Result<Vec<u64>> {
         let maps = procfs::maps(outer)?.into_iter().filter(|map| map.name == MAPPED_NAME);
         Ok(maps.filter_map(|map| Some(self.at(map.offset)?.0)).collect())
     }
 
-    /// What lies at this offset of the file: its number, and where in it that is.
+    /// Translates a file offset into an object number and an offset within that object.
     #[must_use]
     pub fn at(&self, offset: u64) -> Option<(u64, u64)> {
         let part = usize::try_from(offset / PART_BYTES).ok()?;
         Some((self.lock().get(part)?.as_ref()?.number, offset % PART_BYTES))
     }
 
-    /// Maps a part of it in a process, over whatever is there.
+    /// Maps part of an object into a process, replacing any existing mapping.
     ///
     /// # Errors
-    /// When the process dies or its kernel refuses.
+    /// Fails if the process dies or the kernel refuses the mapping.
     pub fn map(&self, remote: &mut Remote<'_>, vma: &Vma) -> Result<(), TraceError> {
         let mut batch = Batch::default();
         self.add_mapping(&mut batch, vma, true);
         batch.run(remote)
     }
 
-    /// Adds the calls that map a part of it, over whatever is there if that is to be replaced.
+    /// Adds the calls that map part of an object. An existing mapping is replaced only if `replaces` is set.
     pub(crate) fn add_mapping(&self, batch: &mut Batch, vma: &Vma, replaces: bool) {
         let Backing::Shared { memory, offset, writes } = vma.backing else { return };
-        // What nobody has told of does not lie anywhere: the kernel refuses it.
+        // An unknown object gets an invalid offset, so that the kernel refuses the mapping.
         let start = self.place(memory).map_or(u64::MAX, |place| place.start);
         let how = if replaces { libc::MAP_FIXED } else { libc::MAP_FIXED_NOREPLACE };
         let reserve = if vma.advice.no_reserve { libc::MAP_NORESERVE } else { 0 };
@@ -167,7 +169,7 @@ fn part_of(memories: &[Option<Memory>], number: u64) -> Option<usize> {
     memories.iter().position(|part| part.is_some_and(|memory| memory.number == number))
 }
 
-/// There is one for each family.
+/// Compares by identity, since each family has exactly one instance.
 impl PartialEq for SharedMemory {
     fn eq(&self, other: &SharedMemory) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -176,17 +178,17 @@ impl PartialEq for SharedMemory {
 
 impl Eq for SharedMemory {}
 
-/// The numbers under which processes of a family inherit it.
+/// The descriptor numbers under which a family's processes inherit the shared memory file.
 pub(crate) const WRITABLE: RawFd = 1;
 pub(crate) const READABLE: RawFd = 2;
 
-/// How `/proc/PID/maps` calls a mapping of it.
+/// The name of the shared memory file in `/proc/PID/maps`.
 pub const MAPPED_NAME: &str = "/memfd:homing-shared (deleted)";
 const NAME: &str = "homing-shared";
 
-/// 1 TiB: what lies behind the end of one is still its own.
+/// Size of one slot: 1 TiB, so that an access past the end of an object stays within its slot.
 const PART_BYTES: u64 = 1 << 40;
-/// As many as a file can hold.
+/// Maximum number of slots, limited by the maximum file size.
 const PARTS_MAX: u64 = 1 << 22;
 
 #[cfg(test)]

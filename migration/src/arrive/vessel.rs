@@ -1,4 +1,4 @@
-//! An empty process under the right pid, with the mappings of the body that is to live in it.
+//! The stub process: an empty process with the right PID, in which the mappings of a body are recreated.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -27,33 +27,34 @@ use crate::travel::image::{Backing, Layout, SpecialVma, Vma};
 use crate::travel::pages::Run;
 use crate::vdso::{self, Site, Vdso, place};
 
-/// Why a body could not be built. Nothing of it is left once its init is told to end.
+/// An error from building a body. Terminating the family's init removes whatever was built.
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {
-    /// The pid could not be had.
+    /// A process with this PID could not be started.
     #[error("starting a process with pid {pid}")]
     Spawn {
-        /// The pid.
+        /// The requested PID.
         pid: u32,
-        /// EEXIST: still taken.
+        /// The kernel's error; EEXIST if the PID is still in use.
         #[source]
         errno: Errno,
     },
-    /// A file under `/proc`, or memory of the new process.
+    /// Accessing a file under `/proc` or the new process's memory failed.
     #[error("preparing the memory of the new process")]
     Memory(#[source] io::Error),
-    /// An injected call.
-    #[error("building the process")]
+    /// An injected system call failed.
+    #[error("restoring the process")]
     Trace(#[from] TraceError),
-    /// A descriptor of the new process.
+    /// An operation on a descriptor of the new process failed.
     #[error("fetching a descriptor of the new process")]
     Descriptor(#[source] Errno),
-    /// The kernel's own mappings differ.
+    /// The kernel's own mappings differ from those at home.
     #[error(
-        "this node has another kernel than home, whose version of homing does not tell its {0} mapping; install the same version on both"
+        "this node runs a different kernel than home, and home's version of homing does not send its \
+         {0} mapping; install the same version on both"
     )]
     Special(String),
-    /// The program uses what this processor lacks.
+    /// The program uses registers that this CPU lacks.
     #[error(transparent)]
     Processor(#[from] Unfit),
 }
@@ -64,22 +65,22 @@ impl From<io::Error> for BuildError {
     }
 }
 
-/// A process that has its pid, its mappings and its userfaultfd, and one thread that stands still.
+/// A process that has its PID, mappings and userfaultfd, and a single stopped thread.
 #[derive(Debug)]
 pub struct Vessel {
-    /// The pid at home.
+    /// The PID at home.
     pub pid: u32,
-    /// The pid as the warden sees it.
+    /// The PID in the warden's namespace.
     pub outer: u32,
-    /// Names the process without the risk of reuse.
+    /// A pidfd, which refers to the process without the risk of PID reuse.
     pub pidfd: OwnedFd,
-    /// `/proc/OUTER/mem`.
+    /// The open `/proc/PID/mem` of the process.
     pub memory: File,
-    /// Serves missing pages and tracks writes.
+    /// The userfaultfd that serves missing pages and tracks writes.
     pub uffd: OwnedFd,
-    /// Its layout.
+    /// The current memory layout of the process.
     pub layout: Layout,
-    /// Where it has code of this kernel.
+    /// Location of this kernel's vDSO code in the process.
     pub vdso: Vdso,
     pub(crate) foothold: Foothold,
     pub(crate) shared: SharedMemory,
@@ -87,11 +88,11 @@ pub struct Vessel {
 }
 
 impl Vessel {
-    /// Starts the process and maps everything that the layout names; the pages are still missing. `home` is the vdso that
-    /// the program knows, if home has told it.
+    /// Starts the process and creates all mappings of the layout, still without their pages. `home` is the vDSO that
+    /// the program was using, if home has sent it.
     ///
     /// # Errors
-    /// Each step's.
+    /// Fails if any step fails.
     pub fn build(
         init: &FamilyInit,
         waiter: &Waiter,
@@ -120,18 +121,18 @@ impl Vessel {
             watch(&uffd, vma)?;
         }
         init.keep(uffd.as_fd()).map_err(BuildError::Descriptor)?;
-        // One that was born during the last round is told of once.
+        // A process that was created during the last round gets its layout only once, so install its guard pages now.
         guard(&mut remote, &layout)?;
         let leader = remote.release()?;
         let shared = init.shared().clone();
         Ok(Vessel { pid, outer, pidfd, memory, uffd, layout, vdso, foothold, shared, leader })
     }
 
-    /// Follows the mappings of a program that still runs; pages of mappings that stay are kept. `gone` are pages that
-    /// hold nothing any more; `still` says that these are its final mappings.
+    /// Updates the mappings to match a newer layout of the program, keeping the pages of mappings that remain.
+    /// `discarded` lists pages that no longer have content; `is_final` means that the layout will not change again.
     ///
     /// # Errors
-    /// Each step's.
+    /// Fails if any step fails.
     pub fn lay_out(
         mut self,
         waiter: &Waiter,
@@ -163,10 +164,10 @@ impl Vessel {
         Ok(self)
     }
 
-    /// Keeps these pages of a new vessel empty when their neighbours are written.
+    /// Keeps these pages of a new stub unpopulated when their neighbours are written.
     ///
     /// # Errors
-    /// When the process dies.
+    /// Fails if the process dies.
     pub fn keep_empty(mut self, waiter: &Waiter, holes: &[Run]) -> Result<Vessel, BuildError> {
         if !holes.is_empty() {
             let mut remote = Remote::trapping(waiter, self.leader, self.foothold.code())?;
@@ -176,10 +177,10 @@ impl Vessel {
         Ok(self)
     }
 
-    /// Forgets the memory of a former program: the process will be another one's.
+    /// Unmaps the previous program's memory, so that the process can be reused for a new program.
     ///
     /// # Errors
-    /// Each step's.
+    /// Fails if any step fails.
     pub fn renew(
         mut self,
         waiter: &Waiter,
@@ -195,14 +196,14 @@ impl Vessel {
         Ok(self)
     }
 
-    /// Ends the process: nothing is to live in it.
+    /// Kills a stub process that is no longer needed.
     pub fn end(self) {
-        // One that is gone already needs no end.
+        // This fails only if the process has already exited.
         let _ = pidfd::send_signal(self.pidfd.as_fd(), libc::SIGKILL);
     }
 }
 
-/// Drops these pages, and keeps a huge page from filling them.
+/// Discards these pages, and prevents a huge page from populating them again.
 fn empty(remote: &mut Remote<'_>, layout: &Layout, holes: &[Run]) -> Result<(), TraceError> {
     huge_pages::prevent(remote, layout, holes)?;
     let mut batch = Batch::default();
@@ -210,7 +211,7 @@ fn empty(remote: &mut Remote<'_>, layout: &Layout, holes: &[Run]) -> Result<(), 
     batch.run(remote)
 }
 
-/// Maps one VMA, from whatever it is.
+/// Maps one VMA according to its backing.
 fn map_any(batch: &mut Batch, vma: &Vma, shared: &SharedMemory) {
     match vma.backing {
         Backing::Shared { .. } => shared.add_mapping(batch, vma, false),
@@ -223,19 +224,19 @@ fn watch(uffd: &OwnedFd, vma: &Vma) -> Result<(), BuildError> {
         .map_err(BuildError::Descriptor)
 }
 
-/// The pid of a process, as this process sees it, from its descriptor.
+/// Returns the PID that a pidfd refers to, in this process's namespace.
 fn pid_behind(pidfd: &OwnedFd) -> io::Result<u32> {
     let text = fs::read_to_string(format!("/proc/self/fdinfo/{}", pidfd.as_raw_fd()))?;
     text.lines()
         .find_map(|line| line.strip_prefix("Pid:")?.trim().parse().ok())
-        .ok_or_else(|| io::Error::other("a pidfd without a pid"))
+        .ok_or_else(|| io::Error::other("the fdinfo of the pidfd has no Pid field"))
 }
 
-/// The stop after an interrupt, past the end of execve: at its event the call's result would still overwrite `rax`.
-/// A signal that is about to be delivered makes a stop there, too, and must not get lost.
+/// Waits for the stop that follows an interrupt. An exec event is skipped, because there the result of execve would
+/// still overwrite `rax`. A signal-delivery stop also counts, and its signal is returned so that it is not lost.
 ///
 /// # Errors
-/// When the task dies.
+/// Fails if the task dies.
 pub fn settled_stop(waiter: &Waiter, task: Running) -> Result<FrozenThread, TraceError> {
     let mut task = task;
     loop {
@@ -250,7 +251,7 @@ pub fn settled_stop(waiter: &Waiter, task: Running) -> Result<FrozenThread, Trac
     }
 }
 
-/// Maps the code page and the scratch area with the help of code in the stub's own page.
+/// Maps the reserved region (code page and scratch area), using code placed in the stub's only page.
 fn take_foothold(
     waiter: &Waiter,
     task: Stopped,
@@ -259,7 +260,8 @@ fn take_foothold(
 ) -> Result<Stopped, BuildError> {
     let first = spawn::STUB_PAGE + spawn::STUB_BYTES / 2;
     memory.write_all_at(&TRAP_CODE, first)?;
-    // The stub waits in pause(2): its number must be forgotten, or the kernel would restart it over our registers.
+    // The stub is blocked in pause(2). Clear the call number, or the kernel would restart the call with the injected
+    // registers.
     task.set_registers(&Registers { orig_rax: NO_CALL, ..task.registers()? })?;
     let mut remote = Remote::trapping(waiter, task, first)?;
     occupy(&mut remote, memory, foothold)?;
@@ -269,7 +271,7 @@ fn take_foothold(
 /// Maps homing's code page and scratch area in a process and writes the code.
 ///
 /// # Errors
-/// When the range is taken or the process dies.
+/// Fails if the address range is in use or the process dies.
 pub fn occupy(remote: &mut Remote<'_>, memory: &File, foothold: Foothold) -> Result<(), BuildError> {
     let fixed = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
     let code = (libc::PROT_READ | libc::PROT_EXEC) as u64;
@@ -282,12 +284,12 @@ pub fn occupy(remote: &mut Remote<'_>, memory: &File, foothold: Foothold) -> Res
     Ok(())
 }
 
-/// Unmaps everything but the foothold and the kernel's own mappings.
+/// Unmaps everything except the reserved region and the kernel's own mappings.
 fn clear(remote: &mut Remote<'_>, outer: u32, foothold: Foothold) -> Result<(), BuildError> {
     for map in procfs::maps(outer)? {
         if !map.is_special() && !foothold.range().contains(&map.start) {
             remote.must(
-                "clearing the process",
+                "unmapping the stub's memory",
                 libc::SYS_munmap,
                 [map.start, map.end - map.start, 0, 0, 0, 0],
             )?;
@@ -304,7 +306,7 @@ fn open_uffd(remote: &mut Remote<'_>, pidfd: &OwnedFd) -> Result<OwnedFd, BuildE
     Ok(fd)
 }
 
-/// Takes a descriptor out of the process: a duplicate here, none left there.
+/// Moves a descriptor out of the traced process: duplicates it into this process and closes it there.
 pub(crate) fn fetch(remote: &mut Remote<'_>, pidfd: &OwnedFd, number: u64) -> Result<OwnedFd, BuildError> {
     let raw = RawFd::try_from(number).map_err(|_| BuildError::Descriptor(Errno(libc::EBADF)))?;
     let fd = pidfd::get_fd(pidfd.as_fd(), raw).map_err(BuildError::Descriptor)?;

@@ -1,4 +1,4 @@
-//! Giving a process and its threads what the kernel kept about them elsewhere, at a guest and at home alike.
+//! Restores the kernel state of a process and its threads. Used both at a guest and at home.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -12,24 +12,25 @@ use crate::process::remote::Remote;
 use crate::sys::signal::bit;
 use crate::travel::image::{MmFields, ProcessImage, SignalAction, ThreadImage};
 
-/// Calls into a process that homing holds, with memory for their arguments.
+/// Restores kernel state with calls injected into a traced process, using scratch memory for their arguments.
 #[derive(Debug)]
 pub struct Work<'w> {
-    /// The thread that makes the calls.
+    /// The thread that makes the injected calls.
     pub remote: Remote<'w>,
-    /// `/proc/PID/mem`.
+    /// The open `/proc/PID/mem` of the process.
     pub memory: fs::File,
-    /// Where scratch memory is.
+    /// The reserved region that contains the scratch memory.
     pub foothold: Foothold,
 }
 
 impl Work<'_> {
-    /// All that belongs to the process as a whole; for its first thread. The actions of the signals in `kept` stay as they are.
+    /// Restores the process-wide state; call it on the thread group leader. The actions of the signals in `kept` are
+    /// not changed.
     pub(crate) fn process(&mut self, image: &ProcessImage, kept: u64) -> Result<(), BuildError> {
         self.identity(&image.mm, &image.command)?;
         let mut batch = Batch::default();
         self.actions(&mut batch, &image.actions, kept)?;
-        // They belong to the memory map, which is new.
+        // Registrations belong to the address space, which is new.
         for command in MEMBARRIERS.into_iter().filter(|command| image.membarrier & command != 0) {
             batch.must("registering a membarrier", libc::SYS_membarrier, [command.into(), 0, 0, 0, 0, 0]);
         }
@@ -42,7 +43,7 @@ impl Work<'_> {
         self.queue_signals(libc::SYS_rt_sigqueueinfo, &[image.pid.into()], &image.pending)
     }
 
-    /// The addresses and the name that `/proc` and `ps` show, and the break.
+    /// Restores the program break, and the addresses and command name that `/proc` and `ps` show.
     fn identity(&mut self, mm: &MmFields, command: &str) -> Result<(), BuildError> {
         let auxv_at = self.foothold.scratch() + AUXV_AT;
         let fields = [
@@ -64,17 +65,17 @@ impl Work<'_> {
         self.put(AUXV_AT, &mm.auxv)?;
         let scratch = self.foothold.scratch();
         let args = [PR_SET_MM, PR_SET_MM_MAP, scratch, MM_MAP_BYTES, 0, 0];
-        self.remote.must("setting the memory map's fields", libc::SYS_prctl, args)?;
+        self.remote.must("restoring the memory map fields (PR_SET_MM_MAP)", libc::SYS_prctl, args)?;
         let mut name = command.as_bytes().to_vec();
         name.truncate(COMMAND_BYTES_MAX);
         name.push(0);
         self.put(0, &name)?;
         let args = [libc::PR_SET_NAME as u64, scratch, 0, 0, 0, 0];
-        self.remote.must("setting the name", libc::SYS_prctl, args)?;
+        self.remote.must("setting the process name", libc::SYS_prctl, args)?;
         Ok(())
     }
 
-    /// The signal actions: the ones named, and the default for every other.
+    /// Restores the listed signal actions and resets all others, except those in `kept`, to the default.
     fn actions(
         &self,
         batch: &mut Batch,
@@ -93,7 +94,8 @@ impl Work<'_> {
         self.put(0, &all)
     }
 
-    /// Queues signals to the thread itself or to its process: from oneself every `si_code` is allowed.
+    /// Queues signals to the thread or its process. The thread sends them itself, because only then is every `si_code`
+    /// allowed.
     fn queue_signals(&mut self, nr: i64, to: &[u64], signals: &[Vec<u8>]) -> Result<(), BuildError> {
         for info in signals {
             let mut number = [0; 4];
@@ -103,12 +105,12 @@ impl Work<'_> {
             args[..to.len()].copy_from_slice(to);
             args[to.len()] = u64::from(u32::from_le_bytes(number));
             args[to.len() + 1] = self.foothold.scratch();
-            self.remote.must("queueing a signal again", nr, args)?;
+            self.remote.must("requeueing a pending signal", nr, args)?;
         }
         Ok(())
     }
 
-    /// Per-thread registrations and pending signals.
+    /// Restores a thread's kernel registrations and pending signals.
     pub(crate) fn thread(&mut self, pid: u32, thread: &ThreadImage) -> Result<(), BuildError> {
         let rseq = thread.rseq;
         if rseq.pointer != 0 {
@@ -118,7 +120,7 @@ impl Work<'_> {
         let (head, length) = thread.robust;
         if head != 0 {
             self.remote.must(
-                "setting the robust list",
+                "setting the robust futex list",
                 libc::SYS_set_robust_list,
                 [head, length, 0, 0, 0, 0],
             )?;
@@ -145,7 +147,8 @@ const PR_SET_MM: u64 = 35;
 const PR_SET_MM_MAP: u64 = 14;
 /// `sizeof(struct prctl_mm_map)`.
 const MM_MAP_BYTES: u64 = 104;
-/// `exe_fd = -1` in the upper half of the last word: the executable's link stays as it is.
+/// `exe_fd = -1` in the upper half of the last word, which leaves `/proc/PID/exe` unchanged.
 const NO_EXE: u64 = 0xffff_ffff << 32;
-/// Bits of `MEMBARRIER_CMD_GET_REGISTRATIONS` are the registering commands themselves (linux/membarrier.h).
+/// The membarrier registration commands, which are also the bits of `MEMBARRIER_CMD_GET_REGISTRATIONS`
+/// (linux/membarrier.h).
 const MEMBARRIERS: [u32; 4] = [1 << 2, 1 << 4, 1 << 6, 1 << 8];

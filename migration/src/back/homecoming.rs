@@ -1,4 +1,4 @@
-//! The return: a deputy becomes the plain program again, in the mappings that it never gave up.
+//! The return home: turns a deputy back into the plain program, reusing the file mappings that it kept.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
@@ -28,11 +28,11 @@ use crate::travel::image::{Backing, Layout, ProcessImage, Vma};
 use crate::travel::pages::{PAGE_BYTES, Run};
 use crate::vdso::Vdso;
 
-/// Makes the deputy's mappings those of the body; its pages can be written afterwards. What was staged goes to its
-/// place.
+/// Changes the deputy's mappings to the body's layout and moves staged memory to its final addresses. The remaining
+/// pages can be written afterwards.
 ///
 /// # Errors
-/// When the deputy dies, or the body claims file memory that home does not have.
+/// Fails if the deputy dies, or if the layout has a file mapping that the deputy does not have.
 pub fn lay_out(
     pid: u32,
     leader: Stopped,
@@ -65,7 +65,7 @@ pub fn lay_out(
     Ok(remote.release()?)
 }
 
-/// At home shared memory is mapped like a file, and was never unmapped for the body.
+/// Converts the layout to its form at home, where shared memory counts as a file mapping that the deputy has kept.
 fn as_at_home(layout: &Layout) -> Vec<Vma> {
     let is_shared = |vma: &Vma| matches!(vma.backing, Backing::Shared { .. });
     let at_home =
@@ -73,7 +73,7 @@ fn as_at_home(layout: &Layout) -> Vec<Vma> {
     layout.vmas.iter().map(at_home).collect()
 }
 
-/// Leaves nothing mapped but files, which are as their files again, and what is staged; returns the files' mappings.
+/// Unmaps all anonymous memory that is not staged and discards private copies of file pages. Returns the file mappings.
 fn files_only(
     pid: u32,
     batch: &mut Batch,
@@ -87,10 +87,11 @@ fn files_only(
             continue;
         }
         if inode == 0 {
-            batch.must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0]);
+            batch.must("unmapping memory", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0]);
             continue;
         }
-        // Copies made while calls wrote to program memory at home; a locked mapping keeps them.
+        // Discard the private copies that forwarded calls made by writing to program memory at home. A locked mapping
+        // keeps them.
         let args = [start, end - start, libc::MADV_DONTNEED as u64, 0, 0, 0];
         batch.attempt(libc::SYS_madvise, args);
         unguard(batch, start..end);
@@ -99,10 +100,11 @@ fn files_only(
     Ok(held)
 }
 
-/// Gives every thread its state and lets all of them go. `shadows` and the image name the same threads.
+/// Restores the state of every thread and detaches from all of them. `shadows` and the image must list the same
+/// threads.
 ///
 /// # Errors
-/// When a thread dies meanwhile.
+/// Fails if a thread dies in the meantime.
 pub fn let_go(
     mut image: ProcessImage,
     shadows: Vec<ShadowThread>,
@@ -128,9 +130,11 @@ pub fn let_go(
         settled.push(task);
     }
     leave_no_trace(&image, &mut settled, foothold, waiter)?;
-    // For all threads first: one that another has killed cannot be detached, and must not take a SIGKILL from this process's exit.
+    // Clear `PTRACE_O_EXITKILL` on all threads first: a thread killed by another one cannot be detached, and must not
+    // get a SIGKILL when this process exits.
     settled.iter().try_for_each(|task| task.set_options(OPTIONS))?;
-    // A fatal signal ends the other threads only once its own has taken it. Until then they must not run, or one could exit with 0.
+    // A fatal signal kills the other threads only once its target thread has dequeued it. Until then they must not run,
+    // or one could exit with 0.
     let crashing = signals::crashing_thread(&image);
     settled.sort_by_key(|task| Some(task.tid()) != crashing);
     let killed_by = Instant::now() + CRASH_WAIT_MAX;
@@ -141,7 +145,7 @@ pub fn let_go(
             }
         }
         match task.detach(0) {
-            // A thread that was let go before this one has ended the program meanwhile.
+            // A thread that was detached earlier may have terminated the program already.
             Ok(()) | Err(TraceError::Died(_)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -149,7 +153,7 @@ pub fn let_go(
     Ok(())
 }
 
-/// Unmaps the foothold by means of a `syscall` instruction elsewhere: the code page cannot unmap itself.
+/// Unmaps the reserved region with a `syscall` instruction outside it, because the code page cannot unmap itself.
 fn leave_no_trace(
     image: &ProcessImage,
     settled: &mut [Stopped],
@@ -158,27 +162,27 @@ fn leave_no_trace(
 ) -> Result<(), BuildError> {
     let Some(leader) = settled.first_mut() else { return Ok(()) };
     let (pid, range) = (image.pid, foothold.range());
-    let missing = || io::Error::other("the program has no syscall instruction");
+    let missing = || io::Error::other("cannot find a syscall instruction in the program");
     let at = match Vdso::of(pid)?.syscall() {
         Some(at) => at,
         None => syscall_in_text(pid, &range)?.ok_or_else(missing)?,
     };
     with(leader, |task| {
-        // The registers may ask for a restart: leaving puts back exactly these.
+        // The registers may request a system call restart; `Remote::restore` puts them back exactly.
         let mut remote = Remote::stepping(waiter, task, at)?;
-        // Every call before this ends in a trap, which resets an ignored SIGTRAP to its default.
+        // Every earlier injected call ends in a trap, which resets an ignored SIGTRAP to its default action.
         if let Some((_, action)) = image.actions.iter().find(|(signal, _)| *signal == libc::SIGTRAP) {
             procvm::write(pid, foothold.scratch(), &action.to_bytes()).map_err(io::Error::from)?;
             let args = [libc::SIGTRAP as u64, foothold.scratch(), 0, 8, 0, 0];
             remote.must("setting the action of SIGTRAP", libc::SYS_rt_sigaction, args)?;
         }
         let args = [range.start, range.end - range.start, 0, 0, 0, 0];
-        remote.must("unmapping the foothold", libc::SYS_munmap, args)?;
+        remote.must("unmapping the reserved region", libc::SYS_munmap, args)?;
         Ok(remote.leave()?)
     })
 }
 
-/// The address of a `syscall` instruction of the program's own, for kernels without a vdso.
+/// Finds a `syscall` instruction in the program's own code, for kernels without a vDSO.
 fn syscall_in_text(pid: u32, own: &Range<u64>) -> io::Result<Option<u64>> {
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let is_text = |map: &MapLine| {
@@ -197,7 +201,7 @@ fn syscall_in_text(pid: u32, own: &Range<u64>) -> io::Result<Option<u64>> {
     Ok(None)
 }
 
-/// Lends a stopped thread to `work`, which gives it back.
+/// Passes a stopped thread by value to `action` and stores the thread that it returns.
 fn with(
     task: &mut Stopped,
     work: impl FnOnce(Stopped) -> Result<Stopped, BuildError>,
@@ -208,7 +212,7 @@ fn with(
     Ok(())
 }
 
-/// How long the other threads are kept stopped for one that is about to dump core.
+/// Maximum time that the other threads are kept stopped for a thread that is about to dump core.
 const CRASH_WAIT_MAX: Duration = Duration::from_secs(1);
 const CRASH_POLL: Duration = Duration::from_micros(200);
 

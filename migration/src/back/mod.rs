@@ -1,4 +1,4 @@
-//! Back home: the original becomes the program again.
+//! Migration back home: the original process becomes the running program again.
 
 pub mod homecoming;
 pub mod signals;

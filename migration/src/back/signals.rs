@@ -1,5 +1,6 @@
-//! The signals that wait when a program comes home. Those that it brings are older than those in home's queues, and real-time signals
-//! of one number keep their order. The kernel only appends to a queue, but takes from a thread's before that of its process.
+//! Merges the pending signals of a program that comes home. The signals that it brings are older than those queued at
+//! home, and real-time signals of one number must keep their order. The kernel only appends to a queue, but it delivers
+//! from a thread's queue before the process's.
 
 use std::io;
 
@@ -35,10 +36,11 @@ pub fn ignore_trap(task: Stopped, waiter: &Waiter) -> Result<Stopped, BuildError
     Ok(remote.leave()?)
 }
 
-/// Whether so many real-time signals can be queued for a process, with room to spare for what is sent until then.
+/// Returns whether `count` more real-time signals can be queued for a process, with headroom for signals sent in the
+/// meantime.
 ///
 /// # Errors
-/// When the process is gone.
+/// Fails if the process has exited.
 pub fn have_room(pid: u32, count: usize) -> io::Result<bool> {
     let queue = procfs::status_value(&pid.to_string(), "SigQ")?;
     let numbers = queue.split_once('/').and_then(|(used, limit)| used.parse().ok().zip(limit.parse().ok()));
@@ -46,7 +48,8 @@ pub fn have_room(pid: u32, count: usize) -> io::Result<bool> {
     Ok(used + count <= limit - limit / SPARE_PART)
 }
 
-/// Gives the first thread those of the process that could be overtaken there: by one that waits, or by their sender's next.
+/// Moves process-wide real-time signals to the leader thread's queue if they could be overtaken at home, either by a
+/// signal that is already pending or by their sender's next one.
 pub(super) fn put_ahead(image: &mut ProcessImage) -> io::Result<()> {
     if real_time(&image.pending) == 0 {
         return Ok(());
@@ -60,7 +63,8 @@ pub(super) fn put_ahead(image: &mut ProcessImage) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes those out of a thread's own queue that are to come behind the ones that it brings.
+/// Dequeues a thread's real-time signals at home and appends them to those that it brings, so that they are requeued in
+/// order.
 pub(super) fn take_later(work: &mut Work<'_>, thread: &mut ThreadImage) -> Result<(), BuildError> {
     let brought = real_time(&thread.pending);
     if brought == 0 {
@@ -68,23 +72,25 @@ pub(super) fn take_later(work: &mut Work<'_>, thread: &mut ThreadImage) -> Resul
     }
     let waiting = ptrace::pending_signals(thread.tid, Queue::Thread, usize::MAX).map_err(io::Error::from)?;
     for info in waiting.into_iter().filter(|info| brought & bit(info.signo()) != 0) {
-        // The set, and a timeout of zero.
+        // The arguments of `rt_sigtimedwait`: the signal set and a zero timeout.
         work.put(0, &[bit(info.signo()), 0, 0].map(u64::to_le_bytes).concat())?;
         let set = work.foothold.scratch();
-        work.remote.must("taking a signal back", libc::SYS_rt_sigtimedwait, [set, 0, set + 8, 8, 0, 0])?;
+        work.remote.must("dequeueing a pending signal", libc::SYS_rt_sigtimedwait, [set, 0, set + 8, 8, 0, 0])?;
         thread.pending.push(info.0.to_vec());
     }
     Ok(())
 }
 
-/// The signals whose action the deputy has already, and which the kernel would drop if it were set again.
+/// Returns the signals whose action is already right in the deputy and must not be set again, because that would
+/// discard pending ones.
 pub(super) fn kept_actions(image: &ProcessImage) -> io::Result<u64> {
     let deputy = procfs::signals(image.pid)?;
     let mut kept = IGNORED_BY_DEFAULT & !deputy.caught & !deputy.ignored;
     for (number, action) in image.actions.iter().filter(|(number, _)| is_in(u64::MAX, *number)) {
         kept &= !bit(*number);
         if action.handler == libc::SIG_IGN as u64 {
-            // An ignored one waits only while it is blocked, and its action has flags that a program can read back.
+            // An ignored signal is pending only while blocked. Otherwise set the action again, since the program can
+            // read back its flags.
             kept |= bit(*number) & deputy.ignored & deputy.waiting();
         }
     }
@@ -102,11 +108,11 @@ pub(super) fn crashing_thread(image: &ProcessImage) -> Option<u32> {
     image.threads.iter().find(crashes).map(|thread| thread.tid)
 }
 
-/// The real-time numbers among these signals, as a set.
+/// Returns the set of real-time signal numbers among these signals.
 pub fn real_time<'a>(signals: impl IntoIterator<Item = &'a Vec<u8>>) -> u64 {
     signals.into_iter().filter_map(|raw| SigInfo::of(raw)).fold(0, |set, info| set | bit(info.signo()))
         & REAL_TIME
 }
 
-/// Of `RLIMIT_SIGPENDING`.
+/// One part in this many of `RLIMIT_SIGPENDING` is kept free as headroom.
 const SPARE_PART: usize = 8;

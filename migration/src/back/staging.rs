@@ -1,12 +1,13 @@
-//! Room in a deputy for the anonymous memory of its body while that still runs elsewhere.
+//! Staging mappings in a deputy, which receive a body's anonymous memory while the body still runs elsewhere.
 //!
-//! The body's own addresses cannot be used before it stands still: files may yet be mapped there, and their pages are
-//! fetched from the deputy. So the memory is mapped far away and moved to its place by `mremap` at the end, which moves
-//! page tables and no pages.
+//! The body's own addresses cannot be used until it is frozen, because files may still be mapped there whose pages are
+//! fetched from the deputy. The memory is therefore mapped far away and finally moved into place with `mremap`, which
+//! moves page tables and copies no pages.
 //!
-//! The distance is chosen so that the stage avoids the body's mappings, and is the same for neighbours where that is possible. Memory that was once written keeps the page offset of where that
-//! happened, and neighbours whose offsets do not fit stay two mappings for ever, over which the program's own `mremap`
-//! fails with EFAULT (measured). For the same reason no mapping is put together of moved and of new parts.
+//! The distance is chosen so that the staging area avoids the body's mappings, and is the same for adjacent ranges
+//! where possible. Memory keeps the page offset of the address at which it was first written, and adjacent mappings
+//! with mismatched offsets never merge, so the program's own `mremap` across them would fail with EFAULT. For the same
+//! reason, no mapping is assembled from both moved and new parts.
 
 use std::io;
 use std::ops::Range;
@@ -23,28 +24,28 @@ use crate::process::tracee::TraceError;
 use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages::Run;
 
-/// What is staged in one deputy, by the addresses that it has in the end.
+/// The staged memory of one deputy, indexed by final address.
 #[derive(Debug, Default)]
 pub struct Staging {
-    /// The distance from each range to its place on the stage.
+    /// The distance from each final range to its staging address.
     staged: RangeMap<u64, i64>,
-    /// Those places.
+    /// The address ranges that staging mappings occupy.
     occupied: RangeSet<u64>,
 }
 
-/// Memory that belongs to `[start, end)` and lies at `at` so far.
+/// Memory whose final range is `[start, end)` and that is currently mapped at `staged_at`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
-    /// First byte, in the end.
+    /// Final start address.
     pub start: u64,
-    /// One past the last byte, in the end.
+    /// Final end address (exclusive).
     pub end: u64,
-    /// First byte, now.
+    /// Current start address in the staging area.
     pub at: u64,
 }
 
 impl Staging {
-    /// What is staged where.
+    /// Returns all staged ranges with their current addresses.
     #[must_use]
     pub fn pieces(&self) -> Vec<Piece> {
         let piece = |(part, distance): (&Range<u64>, &i64)| Piece {
@@ -55,10 +56,11 @@ impl Staging {
         self.staged.iter().map(piece).collect()
     }
 
-    /// Maps room for the anonymous memory of the layout that has none yet. The pages of `holes` will stay empty.
+    /// Creates staging mappings for the layout's anonymous memory that has none yet. The pages of `holes` stay
+    /// unpopulated.
     ///
     /// # Errors
-    /// When the deputy dies, or the program has mapped something on the stage.
+    /// Fails if the deputy dies or the program has mapped something in the staging area.
     pub fn extend(
         &mut self,
         remote: &mut Remote<'_>,
@@ -74,7 +76,7 @@ impl Staging {
     /// Fails if the program has mapped something at addresses that were chosen for the stage before. The next attempt avoids them.
     pub(crate) fn check(&self, layout: &Layout) -> io::Result<()> {
         if layout.vmas.iter().any(|vma| self.occupied.overlaps(&(vma.start..vma.end))) {
-            return Err(io::Error::other("the program has just mapped something at homing's addresses"));
+            return Err(io::Error::other("the program has just mapped memory at addresses that homing chose for staging"));
         }
         // Staged pages cannot become part of a stack, and would be lost. Release 162d9ef sends them for one that is growing.
         let is_staged = |vma: &Vma| self.staged.overlaps(&(vma.start..vma.end));
@@ -95,12 +97,13 @@ impl Staging {
             let gaps: Vec<_> = self.staged.gaps(&(vma.start..vma.end)).collect();
             for part in gaps {
                 let Some(place) = self.reserve(&part, layout) else { continue };
-                // One call each, since a stand-in needs no advice.
+                // This is exactly one call per part, since a staging mapping has no advice.
                 map(&mut batch, &stand_in(vma, place.clone()));
                 parts.push((part, place));
             }
         }
-        // What is in the way of a part is the program's, and must not be cleared with the stage.
+        // If mapping a part failed, the memory there belongs to the program. Forget the part, so that `clear` does not
+        // unmap it.
         let mut parts = parts.into_iter();
         batch.run_with(remote, |is_mapped| {
             if let Some((part, place)) = parts.next().filter(|_| !is_mapped) {
@@ -110,7 +113,7 @@ impl Staging {
         })
     }
 
-    /// Finds and records a place for a range, if possible beside that of a neighbour.
+    /// Chooses and records a staging address for a range, next to that of an adjacent range if possible.
     fn reserve(&mut self, part: &Range<u64>, layout: &Layout) -> Option<Range<u64>> {
         let neighbours =
             [part.start.wrapping_sub(1), part.end].map(|address| self.staged.get(&address).copied());
@@ -128,10 +131,11 @@ impl Staging {
         Some(place)
     }
 
-    /// Gives each of these mappings of the layout its memory: if some of it is staged, all of it is moved there.
+    /// Creates these mappings at their final addresses. If any part of a mapping is staged, the rest is staged too and
+    /// all of it is moved.
     ///
     /// # Errors
-    /// When the deputy dies.
+    /// Fails if the deputy dies.
     pub(crate) fn place(
         &mut self,
         remote: &mut Remote<'_>,
@@ -147,7 +151,7 @@ impl Staging {
         let mut moved = Vec::new();
         for vma in staged {
             let range = vma.start..vma.end;
-            // A mapping of several parts is made one afterwards.
+            // A mapping that consists of several parts is merged afterwards.
             for (part, distance) in self.staged.overlapping(&range) {
                 let part = vma.part(part.start.max(vma.start), part.end.min(vma.end));
                 let at = part.start.wrapping_add_signed(*distance);
@@ -160,7 +164,7 @@ impl Staging {
         let mut results = Vec::new();
         moves.run_with(remote, |has_moved| results.push(has_moved))?;
         for ((at, part), has_moved) in moved.into_iter().zip(results) {
-            // Room that was made at different times is one mapping, unless the kernel had a reason against it.
+            // `mremap` fails if the kernel did not merge parts that were staged at different times.
             if !has_moved {
                 self.move_by_parts(remote, at, &part)?;
             }
@@ -170,7 +174,7 @@ impl Staging {
         rest.run(remote)
     }
 
-    /// Page by page in the worst case: nothing of it may be lost.
+    /// Moves a range by halving it until `mremap` succeeds, in the worst case page by page.
     fn move_by_parts(&self, remote: &mut Remote<'_>, at: u64, vma: &Vma) -> Result<(), TraceError> {
         let mut parts = vec![(0, vma.len())];
         while let Some((offset, size)) = parts.pop() {
@@ -192,23 +196,23 @@ impl Staging {
     /// Unmaps what is still staged.
     ///
     /// # Errors
-    /// When the deputy dies.
+    /// Fails if the deputy dies.
     pub fn clear(&mut self, remote: &mut Remote<'_>) -> Result<(), TraceError> {
         for Piece { start, end, at } in self.pieces() {
-            remote.must("clearing the stage", libc::SYS_munmap, [at, end - start, 0, 0, 0, 0])?;
+            remote.must("unmapping the staging area", libc::SYS_munmap, [at, end - start, 0, 0, 0, 0])?;
         }
         *self = Staging::default();
         Ok(())
     }
 
-    /// Whether something is staged at this address.
+    /// Returns whether this address lies in a staging mapping.
     #[must_use]
     pub fn holds(&self, address: u64) -> bool {
         self.occupied.contains(&address)
     }
 }
 
-/// Returns whether a place overlaps a mapping, or lies where the program's next mappings are likely to be.
+/// Returns whether a range overlaps a mapping, or lies where the program's next mappings are likely to be.
 fn is_near_mapping(place: &Range<u64>, layout: &Layout) -> bool {
     let (start, end) = (place.start - MARGIN, place.end + MARGIN);
     let next = layout.vmas.get(layout.vmas.partition_point(|vma| vma.end <= start));
@@ -216,7 +220,7 @@ fn is_near_mapping(place: &Range<u64>, layout: &Layout) -> bool {
         || layout.special.iter().any(|vma| start < vma.end && vma.start < end)
 }
 
-/// Room for the program to grow while its memory is copied.
+/// Distance kept from the program's mappings, so that they can grow while memory is copied.
 const MARGIN: u64 = 16 << 30;
 
 const PAGE: u64 = 4096;
@@ -248,10 +252,10 @@ mod tests {
 
     #[test]
     fn memory_at_any_address_is_staged_apart_from_the_program() {
-        // Each tebibyte has a mapping, so the first choice is always taken.
+        // Every tebibyte has a mapping, so the first choice is always occupied.
         let layout = layout(&(0..128).map(|number| number << 40).collect::<Vec<_>>());
         let mut staging = Staging::default();
-        let reserve = |vma: &Vma| staging.reserve(&(vma.start..vma.end), &layout).expect("a place");
+        let reserve = |vma: &Vma| staging.reserve(&(vma.start..vma.end), &layout).expect("no staging address was found");
         let mut places: Vec<_> = layout.vmas.iter().map(reserve).collect();
         places.sort_by_key(|place| place.start);
         assert!(places.is_sorted_by(|below, above| below.end <= above.start));

@@ -1,7 +1,7 @@
 //! Ends the waits of a program that has come home, or was thawed there, at their original [deadlines](crate::process::deadline).
 //!
-//! The warden ends with the return, so this runs in a process of its own. It attaches to a thread only for the moment of its
-//! deadline: the program can be debugged or migrated meanwhile.
+//! The warden exits after the return, so this runs in a separate helper process. The helper attaches to a thread only
+//! at the moment of its deadline, so the program can be debugged or migrated in the meantime.
 
 use std::num::ParseIntError;
 use std::str::FromStr;
@@ -18,10 +18,10 @@ use crate::sys::ptrace::{NO_CALL, RESTART_IF_WANTED, RESTART_WITHOUT_HANDLER, Re
 use crate::sys::wait::Event;
 use crate::travel::image::ProcessImage;
 
-/// The hidden verb of that process, whose arguments are [`TimedWait`]s.
+/// The hidden subcommand that starts the helper process. Its arguments are [`TimedWait`]s.
 pub const VERB: &str = "end-waits";
 
-/// A thread whose call has a tag.
+/// A thread whose restarted system call is tagged with a deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimedWait {
     pid: u32,
@@ -53,10 +53,10 @@ pub(crate) fn tag_call(
     (waited >= NOTICEABLE).then_some(TimedWait { pid, tid, deadline })
 }
 
-/// Returns when each of the calls has ended, by itself or at its deadline.
+/// Blocks until every call has returned, interrupting those that reach their deadline.
 ///
 /// # Errors
-/// When this process cannot wait for tracees.
+/// Fails if this process cannot wait for tracees.
 pub fn end_in_time(waits: &[TimedWait]) -> Result<(), Errno> {
     let (waiter, began) = (Waiter::new()?, Instant::now());
     let mut open: Vec<_> = waits.iter().map(|wait| (*wait, None)).collect();
@@ -68,14 +68,15 @@ pub fn end_in_time(waits: &[TimedWait]) -> Result<(), Errno> {
 }
 
 impl TimedWait {
-    /// Returns whether the call may still be waiting. `sleeps` is the thread's count when it was first seen in the call: a thread that
-    /// has run since is left alone, because attaching would disturb its next call.
+    /// Returns whether the call may still be waiting. `sleeps` is the thread's sleep count when it was first seen in
+    /// the call. A thread that has run since then is left alone, because attaching would disturb its next call.
     fn poll(&self, sleeps: &mut Option<u64>, waiter: &Waiter) -> bool {
         let TimedWait { pid, tid, deadline } = *self;
         let Some(count) = procfs::sleeps(pid, tid) else { return false };
         let Ok(state) = procfs::state(&format!("{pid}/task/{tid}")) else { return false };
         if sleeps.is_none() && matches!(state, 'R' | 'D') {
-            // It is still on its way into the call, or computes. After a whole timeout the kernel has ended the call.
+            // The thread is still entering the call, or is running user code. After one more full timeout the call has
+            // certainly returned.
             return !Deadline { at_ms: deadline.at_ms + deadline.timeout_ms, ..deadline }.left().is_zero();
         }
         let is_in_call = state == 'S' && Call::of(pid, tid).is_some_and(|call| call.nr == deadline.nr);
@@ -86,7 +87,7 @@ impl TimedWait {
             return true;
         }
         if let Err(error) = self.end(waiter) {
-            tracing::debug!(tid, %error, "a call keeps its restarted timeout");
+            tracing::debug!(tid, %error, "cannot expire a restarted call at its deadline; it will time out late");
         }
         false
     }
@@ -130,7 +131,8 @@ impl FromStr for TimedWait {
     }
 }
 
-/// A call that has waited less ends late by that much, which saves a process for each return of an event loop.
+/// Calls that have waited less than this are not tagged and time out late by that much. This avoids starting a helper
+/// whenever an event loop comes home.
 const NOTICEABLE: Duration = Duration::from_millis(250);
 
 const POLL_MIN: Duration = Duration::from_millis(2);

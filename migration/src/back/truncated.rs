@@ -15,7 +15,7 @@ use crate::travel::pages::{self, PAGE, PAGE_BYTES, Run};
 /// Writes a batch of pages into a deputy, except for those that lie beyond the end of their file.
 ///
 /// # Errors
-/// As [`pages::write`].
+/// See [`pages::write`].
 pub fn write_remaining(pid: u32, memory: &File, runs: &[Run], data: &[u8]) -> io::Result<()> {
     let error = match pages::write(memory, None, runs, data) {
         Err(error) if error.raw_os_error() == Some(libc::EFAULT) => error,
@@ -30,7 +30,7 @@ pub fn write_remaining(pid: u32, memory: &File, runs: &[Run], data: &[u8]) -> io
     remaining.try_for_each(|(start, page)| pages::write(memory, None, &[Run { start, pages: 1 }], page))
 }
 
-/// The addresses beyond the end of their file, in the private mappings that these runs touch.
+/// Returns the addresses that lie beyond the end of their file, in the private mappings that these runs touch.
 fn beyond_files(pid: u32, runs: &[Run]) -> io::Result<RangeSet<u64>> {
     let mut beyond = RangeSet::new();
     for map in procfs::maps(pid)?.into_iter().filter(|map| map.inode != 0 && !map.shared) {

@@ -1,14 +1,14 @@
-//! The features of a processor that user programs can use, and where it tells of them.
+//! The CPU features that user programs can use, and the `cpuid` bits that report them.
 //!
-//! What only kernels or hypervisors use is not here, nor bugs, speed, and hints that run as nothing elsewhere
-//! (`prefetchw`, `xacquire`, `endbr64`): no program depends on those.
+//! The table omits kernel-only and hypervisor-only features, bug and speed flags, and hints that execute as no-ops
+//! elsewhere (`prefetchw`, `xacquire`, `endbr64`), because no program depends on those.
 
 use std::arch::x86_64::{__cpuid, __cpuid_count};
 use std::fs;
 
 use super::registers::{APX, AVX, AVX_512, MATRICES};
 
-/// One word of what the instruction `cpuid` answers.
+/// The feature bits in one output register of one `cpuid` leaf.
 struct Word {
     leaf: u32,
     part: u32,
@@ -24,8 +24,8 @@ enum Register {
     Edx,
 }
 
-/// Each with its bit, its name in `/proc/cpuinfo` (of some, newer kernels have no name there: they are called as in the
-/// kernel's source), and the state components that it works on.
+/// All features, each with its bit, its name in `/proc/cpuinfo` (or in the kernel source, if it is not listed there),
+/// and the state components that it uses.
 const WORDS: [Word; 11] = [
     Word {
         leaf: 1,
@@ -58,7 +58,7 @@ const WORDS: [Word; 11] = [
             (22, "movbe", 0),
             (23, "popcnt", 0),
             (25, "aes", 0),
-            // Whether the kernel has switched it on, too.
+            // This is the OSXSAVE bit, which also shows that the kernel has enabled the feature.
             (27, "xsave", 0),
             (28, "avx", AVX),
             (29, "f16c", AVX),
@@ -96,7 +96,7 @@ const WORDS: [Word; 11] = [
         register: Register::Ecx,
         features: &[
             (1, "avx512vbmi", AVX_512),
-            // `ospke`: whether the kernel has switched it on, too.
+            // This is the `ospke` bit, which also shows that the kernel has enabled the feature.
             (4, "pku", 0),
             (5, "waitpkg", 0),
             (6, "avx512_vbmi2", AVX_512),
@@ -192,10 +192,11 @@ const WORDS: [Word; 11] = [
     },
 ];
 
-/// Its instructions fault where the kernel was told not to use it.
+/// A feature that `/proc/cpuinfo` must confirm, because its instructions fault if it is disabled in the kernel.
 const FSGSBASE: &str = "fsgsbase";
 
-/// The names of what programs can use here, where the kernel has switched on these state components; sorted.
+/// Returns the sorted names of the features that programs can use here, given the state components that the kernel has
+/// enabled.
 pub(super) fn offered(enabled: u64) -> Vec<String> {
     let listed = listed();
     let is_there = |name: &str| name != FSGSBASE || listed.iter().any(|flag| flag == name);
@@ -213,12 +214,12 @@ pub(super) fn offered(enabled: u64) -> Vec<String> {
     names
 }
 
-/// Whether a program can use what the kernel calls so.
+/// Returns whether a `/proc/cpuinfo` flag is a feature that user programs can use.
 pub(super) fn is_for_programs(name: &str) -> bool {
     WORDS.iter().flat_map(|word| word.features).any(|(_, known, _)| *known == name)
 }
 
-/// Features in few words: first those that people know, and none that belong to another one that is named.
+/// Formats a short summary of features: well-known ones first, omitting extensions of a feature that is already named.
 pub(super) fn in_short(flags: &[String]) -> String {
     let has = |wanted: &str| flags.iter().any(|flag| flag == wanted);
     let is_part = |flag: &str| FAMILIES.iter().any(|(first, part)| flag.starts_with(part) && has(first));
@@ -232,7 +233,7 @@ pub(super) fn in_short(flags: &[String]) -> String {
     }
 }
 
-/// The `flags` of `/proc/cpuinfo`.
+/// Returns the `flags` of `/proc/cpuinfo`.
 pub(super) fn listed() -> Vec<String> {
     let text = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("flags")).unwrap_or_default();
@@ -241,7 +242,7 @@ pub(super) fn listed() -> Vec<String> {
 
 impl Word {
     fn read(&self) -> u32 {
-        // Beyond the last leaf, Intel's processors answer with the last one.
+        // Check the maximum leaf first: for higher leaves, Intel CPUs return the data of the highest one.
         let last = __cpuid(self.leaf & EXTENDED).eax;
         if last < self.leaf || self.leaf == STRUCTURED && __cpuid_count(STRUCTURED, 0).eax < self.part {
             return 0;
@@ -256,17 +257,17 @@ impl Word {
     }
 }
 
-/// What people have heard of, the newest first.
+/// The best-known features, newest first.
 const KNOWN: [&str; 5] = ["amx_tile", "avx512f", "avx2", "avx", "fma"];
 
-/// Features that are worth no word beside the one that each of them needs.
+/// Pairs of a base feature and the prefix of its extensions, which a summary omits if it names the base.
 const FAMILIES: [(&str, &str); 2] = [("amx_tile", "amx_"), ("avx512f", "avx512")];
 
 const SHOWN_MAX: usize = 4;
 
-/// Where the second range of leaves begins.
+/// Number of the first extended `cpuid` leaf.
 const EXTENDED: u32 = 0x8000_0000;
-/// The leaf that tells how many parts it has.
+/// The structured feature leaf, which reports its own number of subleaves.
 const STRUCTURED: u32 = 7;
 
 #[cfg(test)]
@@ -280,7 +281,7 @@ mod tests {
         let known: Vec<&String> = listed.iter().filter(|flag| is_for_programs(flag)).collect();
         assert!(known.len() > 10, "{listed:?}");
         for flag in known {
-            assert!(offered.contains(flag), "{flag} is in /proc/cpuinfo: {offered:?}");
+            assert!(offered.contains(flag), "{flag} is in /proc/cpuinfo but was not detected: {offered:?}");
         }
         for kernels in ["pti", "svm", "vmx", "hypervisor", "cr8_legacy", "cpuid_fault", "pcid", "smap", "nx"]
         {
@@ -288,7 +289,7 @@ mod tests {
         }
     }
 
-    /// Nodes of earlier versions compare the names of the kernel.
+    /// Nodes of older versions compare the flags of `/proc/cpuinfo`.
     #[test]
     fn older_nodes_are_asked_for_nothing_new() {
         let mut all = CpuNeeds::of_this_machine();

@@ -1,7 +1,8 @@
-//! What the kernel keeps on a thread's stack while it handles a signal: the registers of the code that was interrupted.
+//! Converts the signal frames on a thread's stack, which hold the registers of the interrupted code.
 //!
-//! They are an XSAVE area in the format of the processor where the signal came. When the handler returns, a kernel with
-//! smaller areas takes nothing but SSE registers of it, without a word, and one with another format takes what is not there.
+//! A frame contains an XSAVE area in the format of the CPU on which the signal was delivered. When the handler returns,
+//! a kernel with a smaller area silently restores only the SSE registers, and a kernel with a different layout restores
+//! garbage.
 
 use std::fs::File;
 use std::io;
@@ -12,44 +13,44 @@ use crate::numbers::word;
 
 use super::registers::{self, AVX, SSE, fitted};
 
-/// Makes what is on a thread's stack fit for this processor, of which `own` is any area. The stack begins at `rsp`.
+/// Converts the signal frames on the stack at `rsp` to this CPU's format. `local_area` is any XSAVE area of this CPU.
 ///
 /// # Errors
-/// When the memory cannot be written.
+/// Fails if the memory cannot be written.
 pub(crate) fn fit(memory: &File, mut rsp: u64, own: &[u8]) -> io::Result<()> {
     for _ in 0..NESTED_MAX {
         let Some(frame) = Frame::find(memory, rsp) else { break };
         if let Some(fitted) = frame.fitted(own) {
             memory.write_all_at(&fitted, frame.at)?;
         }
-        // What was interrupted may have been a handler, too, and on another stack.
+        // The interrupted code may itself be a handler, possibly on another stack.
         rsp = frame.interrupted_rsp;
     }
     Ok(())
 }
 
-/// Where the code goes on that signals have interrupted, the last one first.
+/// Returns the addresses at which code interrupted by signals will resume, innermost first.
 pub(crate) fn interrupted(memory: &File, rsp: u64) -> Vec<u64> {
     let frames =
         iter::successors(Frame::find(memory, rsp), |frame| Frame::find(memory, frame.interrupted_rsp));
     frames.take(NESTED_MAX).map(|frame| frame.interrupted_rip).collect()
 }
 
-/// One area on a stack.
+/// A signal frame on a stack, with its XSAVE area.
 struct Frame {
     at: u64,
-    /// As `ptrace` would give it.
+    /// The XSAVE area in the form that `ptrace` returns.
     area: Vec<u8>,
     interrupted_rsp: u64,
     interrupted_rip: u64,
 }
 
 impl Frame {
-    /// The next one from this address on.
+    /// Finds the first signal frame at or above `rsp`.
     fn find(memory: &File, rsp: u64) -> Option<Frame> {
         let (start, mut stack) = (rsp.next_multiple_of(8), vec![0; STACK_BYTES_MAX]);
         let mut read = 0;
-        // As far as there is a stack.
+        // Read page by page until the stack ends.
         while read < stack.len() {
             let at = start + read as u64;
             let rest = usize::try_from(at.next_multiple_of(PAGE).max(at + 8) - at).unwrap_or(0);
@@ -63,19 +64,19 @@ impl Frame {
         let first = usize::try_from(start.next_multiple_of(ALIGNMENT) - start).unwrap_or(0);
         (first..stack.len()).step_by(ALIGNMENT_BYTES).find_map(|place| {
             let (at, area) = (start + place as u64, area(&stack[place..])?);
-            // The context of the interrupted code lies before it, and names it.
+            // The `sigcontext` of the interrupted code lies below the area and points to it.
             let before = (1..=CONTEXT_WORDS_MAX).filter_map(|words| place.checked_sub(8 * words));
             let pointer = before.into_iter().find(|place| word(&stack, *place) == Some(at))?;
             let interrupted_rsp = word(&stack, pointer.checked_sub(RSP_BEFORE_POINTER)?)?;
-            // The next register of the context.
+            // `rip` follows `rsp` in the `sigcontext`.
             let interrupted_rip = word(&stack, pointer.checked_sub(RSP_BEFORE_POINTER)? + 8)?;
             Some(Frame { at, area, interrupted_rsp, interrupted_rip })
         })
     }
 
-    /// What is to stand there instead. Nothing if it has no room.
+    /// Returns the area converted for this CPU, or `None` if no suitable format fits in the frame.
     fn fitted(&self, own: &[u8]) -> Option<Vec<u8>> {
-        // Up to AVX the formats of all processors agree, and kernels take smaller areas than their own.
+        // Up to AVX all CPUs use the same layout, and kernels accept areas smaller than their own.
         let common = registers::enabled(own) & (SSE | AVX);
         let small = registers::area(if common & AVX == 0 { 0 } else { AVX_BYTES }, common, 0);
         let formats = [&small, own].into_iter().filter(|format| format.len() <= self.area.len());
@@ -90,7 +91,8 @@ impl Frame {
     }
 }
 
-/// The area that begins here, if the kernel has written one: between its two marks (`struct _fpx_sw_bytes`).
+/// Parses the XSAVE area at the start of `stack`, if the kernel's two magic numbers enclose one (`struct
+/// _fpx_sw_bytes`).
 fn area(stack: &[u8]) -> Option<Vec<u8>> {
     let (first, enabled, bytes) =
         (word(stack, TOLD_AT)?, word(stack, TOLD_AT + 8)?, word(stack, TOLD_AT + 16)?);
@@ -104,31 +106,31 @@ fn area(stack: &[u8]) -> Option<Vec<u8>> {
     Some(area)
 }
 
-/// Two halves of a word, the lower one first.
+/// Combines two 32-bit halves into a 64-bit word.
 fn word_of(low: u32, high: u32) -> u64 {
     u64::from(high) << 32 | u64::from(low)
 }
 
-/// `FP_XSTATE_MAGIC1`, in the part of an area that is left to software.
+/// `FP_XSTATE_MAGIC1`, in the software-reserved bytes of an XSAVE area.
 const MAGIC_1: u32 = 0x4650_5853;
-/// `FP_XSTATE_MAGIC2`, behind the area.
+/// `FP_XSTATE_MAGIC2`, which follows the area.
 const MAGIC_2: u32 = 0x4650_5845;
 const TOLD_AT: usize = 464;
 const IN_USE_AT: usize = 512;
 const AVX_BYTES: usize = 832;
 
-/// Of an area.
+/// Alignment of an XSAVE area.
 const ALIGNMENT: u64 = 64;
 const ALIGNMENT_BYTES: usize = 64;
 const PAGE: u64 = 4096;
 
-/// `rsp` and `fpstate` in `struct sigcontext`.
+/// Distance between `rsp` and `fpstate` in `struct sigcontext`.
 const RSP_BEFORE_POINTER: usize = 64;
 
-/// From the pointer to the area: the rest of the context, `siginfo`, and what aligns the area.
+/// Maximum distance in words from the `fpstate` pointer to the area: the rest of the context, `siginfo` and padding.
 const CONTEXT_WORDS_MAX: usize = 64;
 
-/// How deep a handler may be in its stack, and how many of them in each other.
+/// Limits of the search: how much stack a handler may have used, and how deeply handlers may be nested.
 const STACK_BYTES_MAX: usize = 128 << 10;
 const NESTED_MAX: usize = 8;
 
@@ -136,7 +138,7 @@ const NESTED_MAX: usize = 8;
 mod tests {
     use super::*;
 
-    /// A stack with the area of a handler's frame, as a kernel writes it, and the frame of another one that it interrupted.
+    /// Builds a stack with two nested signal frames, as the kernel writes them.
     fn stack(area: &[u8]) -> (File, [u64; 2]) {
         let (memory, places) = (tempfile::tempfile().unwrap(), [0x2440_u64, 0x6080]);
         memory.set_len(0x9000).unwrap();
@@ -185,7 +187,7 @@ mod tests {
         let sent = with(registers::area(2696, 0x2e7, 0x40), 1152, b"upper");
         for (own, bytes, at) in [
             (registers::area(2440, 0x2e7, 0), 2440, 896),
-            // No place for them: the area is as it was.
+            // This CPU lacks the registers, so the area is left unchanged.
             (registers::area(832, 7, 0), 2696, 1152),
         ] {
             let (memory, [place, _]) = stack(&sent);

@@ -1,4 +1,4 @@
-//! Levels of x86-64 that a program can be started for.
+//! The x86-64 microarchitecture levels to which a program can be restricted at start.
 
 use std::fs;
 use std::io;
@@ -7,22 +7,23 @@ use super::CpuNeeds;
 use super::registers::{self, AVX, KEYS, SSE};
 use crate::procfs;
 
-/// A level of x86-64, as compilers and distributions name them: a program can be started so that it uses no more.
+/// An x86-64 microarchitecture level, as compilers and distributions define them. A program can be started so that it
+/// uses no features above it.
 ///
-/// Only the C library is told, by [`Level::tunables`]. What asks the processor itself is not held by it.
+/// Only the C library is restricted, through [`Level::tunables`]. Code that calls `cpuid` itself is not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
-    /// Up to SSE 4.2: processors since 2011.
+    /// Up to SSE 4.2: CPUs since 2011.
     V2,
-    /// With AVX2 and FMA: most since 2013.
+    /// Adds AVX2 and FMA: most CPUs since 2013.
     V3,
 }
 
 impl Level {
-    /// From the lowest on.
+    /// All levels in ascending order.
     pub const ALL: [Level; 2] = [Level::V2, Level::V3];
 
-    /// As GCC names it.
+    /// Returns the name that GCC uses for the level.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -31,7 +32,7 @@ impl Level {
         }
     }
 
-    /// What the variable [`TUNABLES`] says to glibc 2.33 and later.
+    /// Returns the value of [`TUNABLES`] that restricts glibc 2.33 and later to this level.
     #[must_use]
     pub fn tunables(self) -> &'static str {
         match self {
@@ -40,17 +41,17 @@ impl Level {
         }
     }
 
-    /// The level that a running program was started with, if it has a C library that obeys it.
+    /// Returns the level that a running program was started with, if its C library honours it.
     ///
     /// # Errors
-    /// When the process is gone.
+    /// Fails if the process has exited.
     pub fn of(pid: u32) -> io::Result<Option<Level>> {
         let told = Level::told(&fs::read(format!("/proc/{pid}/environ"))?);
         let obeys = || procfs::maps(pid).map(|maps| maps.iter().any(|map| map.name.ends_with(LIBRARY)));
         Ok(if told.is_some() && obeys()? { told } else { None })
     }
 
-    /// What of a processor's features a program of this level uses.
+    /// Restricts a set of CPU features to those that a program of this level uses.
     #[must_use]
     pub fn part_of(self, cpu: CpuNeeds) -> CpuNeeds {
         let CpuNeeds { mut flags, xsave_bytes, xfeatures } = cpu;
@@ -59,20 +60,20 @@ impl Level {
         CpuNeeds { flags, xsave_bytes: xsave_bytes.min(own_bytes), xfeatures: xfeatures & self.components() }
     }
 
-    /// Whether a thread is just using registers that this level does not have. `area` is its XSAVE area.
+    /// Returns whether a thread currently uses registers above this level. `area` is its XSAVE area.
     #[must_use]
     pub fn is_exceeded(self, area: &[u8]) -> bool {
-        // Protection keys are in use wherever there are any.
+        // Ignore protection keys, which are always in use on CPUs that have them.
         registers::in_use(area) & !(self.components() | KEYS) != 0
     }
 
-    /// Whether it uses a feature, which is named as in `/proc/cpuinfo`.
+    /// Returns whether this level includes a feature, named as in `/proc/cpuinfo`.
     #[must_use]
     pub fn has(self, flag: &str) -> bool {
         V2_FLAGS.contains(&flag) || self == Level::V3 && V3_FLAGS.contains(&flag)
     }
 
-    /// State components, as in XCR0.
+    /// Returns the state components of this level as XCR0 bits.
     fn components(self) -> u64 {
         if self == Level::V2 { SSE } else { SSE | AVX }
     }
@@ -81,10 +82,11 @@ impl Level {
         let mut variables = environment.split(|byte| *byte == 0);
         let first =
             variables.find_map(|variable| variable.strip_prefix(TUNABLES.as_bytes())?.strip_prefix(b"="))?;
-        // Where glibc has read it, it has put an end behind each word.
+        // When glibc parses the variable, it replaces each separator with a NUL, so the parts look like separate
+        // variables.
         let others = variables.take_while(|variable| variable.starts_with(b"glibc."));
         let words = std::iter::once(first).chain(others).flat_map(|part| part.split(|byte| *byte == b':'));
-        // The last one counts.
+        // The last setting takes effect.
         let told = words.filter(|word| word.starts_with(HWCAPS)).last()?;
         Level::ALL.into_iter().find(|level| level.tunables().as_bytes() == told)
     }
@@ -95,23 +97,23 @@ pub const TUNABLES: &str = "GLIBC_TUNABLES";
 
 const HWCAPS: &[u8] = b"glibc.cpu.hwcaps=";
 
-/// What a program has mapped that is linked with glibc dynamically.
+/// The library that a program dynamically linked with glibc has mapped.
 const LIBRARY: &str = "/libc.so.6";
 
-/// XSAVE stays: without it the lazy linker would lose vector arguments of a program that uses AVX all the same.
+/// XSAVE stays enabled: without it, lazy binding would lose the vector arguments of a program that uses AVX anyway.
 const V2_TUNABLES: &str = "glibc.cpu.hwcaps=-AVX,-AVX2,-FMA,-FMA4,-BMI1,-BMI2,-LZCNT,-MOVBE,-RTM,-XSAVEC,-AVX512F,\
     -AVX512CD,-AVX512BW,-AVX512DQ,-AVX512ER,-AVX512PF,-AVX512VL,-AVX_Fast_Unaligned_Load";
 const V3_TUNABLES: &str = "glibc.cpu.hwcaps=-FMA4,-RTM,-XSAVEC,-AVX512F,-AVX512CD,-AVX512BW,-AVX512DQ,-AVX512ER,\
     -AVX512PF,-AVX512VL";
 
-/// As `/proc/cpuinfo` names what x86-64-v2 has, and what the linker needs.
+/// The `/proc/cpuinfo` flags of x86-64-v2, plus those that the dynamic linker needs.
 const V2_FLAGS: [&str; 17] = [
     "fpu", "tsc", "cx8", "cmov", "clflush", "mmx", "fxsr", "sse", "sse2", "cx16", "lahf_lm", "popcnt", "pni",
     "ssse3", "sse4_1", "sse4_2", "xsave",
 ];
 const V3_FLAGS: [&str; 8] = ["avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "abm", "movbe"];
 
-// Bytes of an XSAVE area with what these have.
+// Sizes of the XSAVE area for the two levels.
 const SSE_BYTES: u32 = 576;
 const AVX_BYTES: u32 = 832;
 
@@ -127,7 +129,7 @@ mod tests {
             let tunables = format!("glibc.malloc.check=1:{}", level.tunables());
             let mut child = Command::new("sleep").arg("60").env(TUNABLES, tunables).spawn().unwrap();
             let mut found = Level::of(child.id());
-            // Until it has become the program and has mapped its library.
+            // Wait until the child has executed the program and mapped its C library.
             while matches!(found, Ok(None)) && matches!(child.try_wait(), Ok(None)) {
                 found = Level::of(child.id());
             }
@@ -161,7 +163,7 @@ mod tests {
         assert!(
             !Level::V2.is_exceeded(&area(832, 7, 3, 200)) && Level::V2.is_exceeded(&area(832, 7, 7, 600))
         );
-        assert!(!Level::V2.is_exceeded(&area(832, 7, 7, 200)), "an emulated processor marks all as changed");
+        assert!(!Level::V2.is_exceeded(&area(832, 7, 7, 200)), "an emulated CPU marks all components as in use");
         assert!(!Level::V3.is_exceeded(&area(2688, 0xe7, 0xe7, 600)));
         assert!(Level::V3.is_exceeded(&area(2688, 0xe7, 0x47, 1200)));
     }

@@ -1,8 +1,8 @@
-//! Room on the stack for the registers of larger processors.
+//! Enlarges the dynamic linker's register save area, so that it fits CPUs with more registers.
 //!
-//! When a program calls a function of a library for the first time, glibc's linker puts all registers aside on the stack.
-//! It takes as much room as the processor wants on which the program started, once for all; one with more registers would
-//! write over the stack of the program.
+//! When a program first calls a library function, glibc's dynamic linker saves all registers on the stack. It computes
+//! the size once, for the CPU on which the program started. A CPU with more registers would overwrite the program's
+//! stack.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -10,11 +10,11 @@ use std::os::unix::fs::FileExt;
 
 use crate::procfs::{self, MapLine};
 
-/// Has the linker of a program take enough room for every processor. Does nothing for a program that has no such linker, or
-/// in which it has not begun.
+/// Makes a program's dynamic linker reserve enough stack for any CPU. Does nothing if the program has no such linker or
+/// the linker is not initialised yet.
 ///
 /// # Errors
-/// When the program cannot be read or written.
+/// Fails if the program's memory cannot be read or written.
 pub fn make_room(pid: u32) -> io::Result<()> {
     let memory = OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"))?;
     let Some(place) = place(&memory, &procfs::maps(pid)?)? else { return Ok(()) };
@@ -31,7 +31,7 @@ fn room(memory: &File, place: u64) -> io::Result<u64> {
     Ok(u64::from_le_bytes(word))
 }
 
-/// Where the linker remembers how much room it takes: its code names the address.
+/// Finds the address of the variable that holds the save area's size, by decoding the linker's code that reads it.
 fn place(memory: &File, maps: &[MapLine]) -> io::Result<Option<u64>> {
     let is_code = |map: &&MapLine| map.protection & libc::PROT_EXEC.unsigned_abs() != 0;
     let name = |map: &MapLine| map.name.rsplit('/').next().is_some_and(|name| name.starts_with(LINKER));
@@ -47,18 +47,18 @@ fn place(memory: &File, maps: &[MapLine]) -> io::Result<Option<u64>> {
     Ok(None)
 }
 
-/// `push %rbx; mov %rsp,%rbx; and $-64,%rsp; sub ADDRESS(%rip),%rsp`, up to the address: how `_dl_runtime_resolve` begins
-/// where it uses XSAVE.
+/// The start of the XSAVE variant of `_dl_runtime_resolve`, up to the address: `push %rbx; mov %rsp,%rbx; and
+/// $-64,%rsp; sub ADDRESS(%rip),%rsp`.
 const TAKES_ROOM: [u8; 11] = [0x53, 0x48, 0x89, 0xe3, 0x48, 0x83, 0xe4, 0xc0, 0x48, 0x2b, 0x25];
 
-/// `ld-linux-x86-64.so.2`, or `ld-2.31.so`.
+/// File name prefix of the dynamic linker, as in `ld-linux-x86-64.so.2` or `ld-2.31.so`.
 const LINKER: &str = "ld-";
 
-/// Ten times what it has.
+/// Maximum amount of linker code to search, about ten times its real size.
 const CODE_BYTES_MAX: usize = 2 << 20;
 
-/// What the linker puts before an area (64), an area up to AVX-512 on Intel's processors, whose format is the longest
-/// (2688), and the registers of APX (128).
+/// Save area size that fits any CPU: the linker's own prefix (64), an area up to AVX-512 in Intel's layout, which is
+/// the longest (2688), and the APX registers (128).
 const ROOM_BYTES: u64 = 2880;
 
 #[cfg(test)]
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn a_linker_gets_room_for_every_processor() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        // Until it has become the program, and the linker has looked at the processor.
+        // Wait until the child has executed the program and the linker has queried the CPU.
         let place = loop {
             let found = procfs::maps(child.id()).and_then(|maps| place(&memory_of(child.id()), &maps));
             match found {

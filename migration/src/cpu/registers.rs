@@ -1,28 +1,28 @@
-//! The registers of a thread as XSAVE areas: from one processor to another.
+//! Converts a thread's XSAVE area from the format of one CPU to that of another.
 //!
-//! An area is what `ptrace` gives, in the processor's standard format. Up to AVX all processors have the same one; what
-//! comes behind it lies elsewhere on AMD's than on Intel's. An area does not tell where, but what is enabled and how long it
-//! is, and by that each format is known.
+//! An area is what `ptrace` returns, in the CPU's standard format. All CPUs use the same layout up to AVX, but AMD and
+//! Intel place later components at different offsets. An area does not record the offsets, so its format is inferred
+//! from its length and its enabled components.
 
 use std::ops::Range;
 
 use thiserror::Error;
 
-/// Registers that a processor does not have are in use.
+/// Error for a thread that uses registers which the target CPU lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("it is just using {0}, which the processor there does not have")]
+#[error("it is currently using {0}, which the target CPU does not have")]
 pub struct Unfit(&'static str);
 
-/// One state component, by its bit in XCR0.
+/// An XSAVE state component, identified by its bit in XCR0.
 struct Component {
     bit: u64,
     name: &'static str,
     bytes: usize,
-    /// Where it begins on Intel's processors, and on AMD's.
+    /// Offset of the component on Intel CPUs and on AMD CPUs.
     at: [usize; 2],
 }
 
-/// What may be behind the registers that every processor has.
+/// The optional components that can follow the x87 and SSE state.
 const COMPONENTS: [Component; 8] = [
     Component { bit: AVX, name: "AVX registers", bytes: 256, at: [576, 576] },
     Component { bit: 1 << 5, name: AVX_512_NAME, bytes: 64, at: [1088, 832] },
@@ -34,18 +34,18 @@ const COMPONENTS: [Component; 8] = [
     Component { bit: APX, name: "APX registers", bytes: 128, at: [960, NOWHERE] },
 ];
 
-/// Makes the registers of another processor fit for this one, of which `own` is any area. What only this one has is as in
-/// `own`.
+/// Converts an XSAVE area from another CPU to this CPU's format. `local_area` is any area of this CPU, and supplies the
+/// components that only this CPU has.
 ///
 /// # Errors
-/// When registers are in use that it does not have.
+/// Fails if the area uses registers that this CPU lacks.
 pub(crate) fn fitted(area: &[u8], own: &[u8]) -> Result<Vec<u8>, Unfit> {
     let (theirs, ours) = (Area::of(area), Area::of(own));
     if (area.len(), theirs.enabled) == (own.len(), ours.enabled) {
         return Ok(area.to_vec());
     }
     if theirs.strange() != 0 {
-        return Err(Unfit("registers that homing does not know"));
+        return Err(Unfit("registers of an unknown type"));
     }
     let mut fitted = own.to_vec();
     for (to, from) in fitted.iter_mut().zip(&area[..area.len().min(ENABLED_AT)]) {
@@ -54,7 +54,7 @@ pub(crate) fn fitted(area: &[u8], own: &[u8]) -> Result<Vec<u8>, Unfit> {
     let mut in_use = theirs.in_use & SSE | ours.in_use & !SSE;
     for component in &COMPONENTS {
         match (theirs.content(component), ours.place(component)) {
-            // Where there are no keys nobody has set any: they are as in every new program.
+            // The source CPU has no protection keys, so keep the default value of a new program.
             (None, Some(_)) if component.bit == KEYS && theirs.enabled & KEYS == 0 => {}
             (None, _) => in_use &= !component.bit,
             (Some(content), Some(place)) => {
@@ -69,19 +69,20 @@ pub(crate) fn fitted(area: &[u8], own: &[u8]) -> Result<Vec<u8>, Unfit> {
     Ok(fitted)
 }
 
-/// Which state components are not as in a new thread. Processors may also mark those as changed that are.
+/// Returns the state components that differ from their initial state. The header alone is not enough, because CPUs may
+/// mark unchanged components as in use.
 pub(super) fn in_use(area: &[u8]) -> u64 {
     let area = Area::of(area);
     let changed = COMPONENTS.iter().filter(|component| area.content(component).is_some());
     changed.fold(area.in_use & SSE | area.strange(), |all, component| all | component.bit)
 }
 
-/// Which ones the kernel has switched on where this area was made.
+/// Returns the state components that were enabled on the machine that produced the area.
 pub(super) fn enabled(area: &[u8]) -> u64 {
     Area::of(area).enabled
 }
 
-/// State components in words.
+/// Returns the names of the state components in an XCR0 mask.
 pub(super) fn names(bits: u64) -> Vec<&'static str> {
     let there = COMPONENTS.iter().filter(|component| bits & component.bit != 0);
     let mut names: Vec<_> = there.map(|component| component.name).collect();
@@ -89,7 +90,7 @@ pub(super) fn names(bits: u64) -> Vec<&'static str> {
     names
 }
 
-/// The area of a thread on a processor without XSAVE, whose registers are the first part of one.
+/// Builds an XSAVE area from the FXSAVE registers of a CPU without XSAVE, which form the first part of an area.
 #[must_use]
 pub(crate) fn without_xsave(mut registers: Vec<u8>) -> Vec<u8> {
     registers.truncate(ENABLED_AT);
@@ -98,28 +99,28 @@ pub(crate) fn without_xsave(mut registers: Vec<u8>) -> Vec<u8> {
     registers
 }
 
-/// An area in which nothing was changed yet.
+/// Creates a zeroed area with the given size and component masks.
 pub(super) fn area(bytes: usize, enabled: u64, in_use: u64) -> Vec<u8> {
     let mut area = vec![0; bytes.max(SSE_BYTES)];
     tell(&mut area, enabled, in_use);
     area
 }
 
-/// Has an area tell what is enabled and in use.
+/// Stores the masks of enabled and in-use components in an area.
 pub(super) fn tell(area: &mut [u8], enabled: u64, in_use: u64) {
     for (at, bits) in [(ENABLED_AT, enabled), (IN_USE_AT, in_use)] {
         area[at..at + 8].copy_from_slice(&bits.to_le_bytes());
     }
 }
 
-/// An area and what it tells of itself.
+/// An XSAVE area with its parsed header.
 struct Area<'a> {
     bytes: &'a [u8],
-    /// What the processor has and the kernel has switched on (XCR0).
+    /// Components that the CPU has and the kernel has enabled (XCR0).
     enabled: u64,
-    /// What the thread has changed, or may have.
+    /// Components that the thread may have changed (XSTATE_BV).
     in_use: u64,
-    /// Which column of [`COMPONENTS`] holds: the one by which the area ends with its last component.
+    /// The offset column of [`COMPONENTS`] that applies: the one whose last component ends where the area ends.
     column: Option<usize>,
 }
 
@@ -135,15 +136,15 @@ impl Area<'_> {
         Area { bytes, enabled, in_use, column }
     }
 
-    /// Where a component is, if it has a place.
+    /// Returns the byte range of a component, if it is enabled and its offset is known.
     fn place(&self, component: &Component) -> Option<Range<usize>> {
         if self.enabled & component.bit == 0 {
             return None;
         }
         let start = match self.column {
             Some(column) => component.at[column],
-            // In a format that nobody knows yet, these two are found all the same: AVX is where it always was, and the
-            // keys are last unless something newer is there.
+            // Two components can be found even in an unknown format: AVX is always at the same offset, and the
+            // protection keys are last unless a newer component is enabled.
             None if component.bit == AVX => component.at[0],
             None if component.bit == KEYS && self.enabled < KEYS << 1 => {
                 self.bytes.len().checked_sub(component.bytes)?
@@ -154,13 +155,13 @@ impl Area<'_> {
         (place.end <= self.bytes.len()).then_some(place)
     }
 
-    /// What a component holds, unless that is what each program begins with: zeros.
+    /// Returns the bytes of a component, or `None` if it is in its initial state of all zeros.
     fn content(&self, component: &Component) -> Option<&[u8]> {
         let content = &self.bytes[self.place(component).filter(|_| self.in_use & component.bit != 0)?];
         content.iter().any(|byte| *byte != 0).then_some(content)
     }
 
-    /// Components in use that nobody here knows, or knows to find.
+    /// Returns the in-use components that are unknown or cannot be located.
     fn strange(&self) -> u64 {
         let found = COMPONENTS.iter().filter(|component| self.place(component).is_some());
         self.in_use & !found.fold(SSE, |all, component| all | component.bit)
@@ -168,7 +169,7 @@ impl Area<'_> {
 }
 
 // Bits of XCR0, as `cpuid` and the kernel number them.
-/// What every x86-64 processor has: x87 and SSE.
+/// The components that every x86-64 CPU has: x87 and SSE.
 pub(super) const SSE: u64 = 0b11;
 pub(super) const AVX: u64 = 1 << 2;
 pub(super) const AVX_512: u64 = 0b111 << 5;
@@ -176,25 +177,25 @@ pub(super) const KEYS: u64 = 1 << 9;
 pub(super) const MATRICES: u64 = 0b11 << 17;
 pub(super) const APX: u64 = 1 << 19;
 
-/// All that Linux switches on for programs.
+/// All components that Linux enables for user programs.
 pub(super) const ALL: u64 = SSE | AVX | AVX_512 | KEYS | MATRICES | APX;
 
-/// Bytes of an area with nothing but [`SSE`].
+/// Size of an area that contains only [`SSE`].
 const SSE_BYTES: usize = 576;
 
 const AVX_512_NAME: &str = "AVX-512 registers";
 const AMX_NAME: &str = "AMX registers";
 
-/// Of a component that AMD's processors do not have: beyond every area.
+/// Placeholder offset, beyond any area, for a component that AMD CPUs do not have.
 const NOWHERE: usize = 1 << 20;
 
-/// Of the memory protection keys, each program has the first alone (`init_pkru` of the kernel).
+/// Initial value of the PKRU register, which allows only protection key 0 (the kernel's `init_pkru`).
 const KEYS_AT_FIRST: [u8; 4] = 0x5555_5554_u32.to_le_bytes();
 
-/// Where the kernel tells in an area which components it has enabled.
+/// Offset at which the kernel stores the mask of enabled components in an area.
 const ENABLED_AT: usize = 464;
 
-/// Where the area tells which components are not in their first state.
+/// Offset of the mask of components that are not in their initial state (XSTATE_BV).
 const IN_USE_AT: usize = 512;
 
 #[cfg(test)]
@@ -217,7 +218,7 @@ mod tests {
     const OLD: (usize, u64) = (576, 3);
     const ALL_FORMATS: [(usize, u64); 5] = [INTEL, AMD, AMD_WITHOUT_AVX_512, HASWELL, OLD];
 
-    /// A new thread of a processor.
+    /// Creates the area of a new thread on a CPU with the given format.
     fn fresh((bytes, enabled): (usize, u64)) -> Vec<u8> {
         let fresh = area(bytes, enabled, enabled & KEYS);
         if enabled & KEYS == 0 { fresh } else { with(fresh, bytes - 8, &KEYS_AT_FIRST) }
@@ -226,7 +227,7 @@ mod tests {
     #[test]
     fn what_every_processor_has_fits_every_other() {
         for from in ALL_FORMATS {
-            // Bytes of SSE registers, and AVX registers that were used and are zero again.
+            // The SSE registers hold data; the AVX registers were used but are zero again.
             let sent = with(fresh(from), 160, b"sixteen bytes...");
             let in_use = (from.1 & (KEYS | AVX)) | 2;
             let sent = with(sent, IN_USE_AT, &in_use.to_le_bytes());
@@ -269,9 +270,9 @@ mod tests {
         assert!(refused(&avx, OLD).contains("AVX registers"));
         let keys = with(area(AMD.0, AMD.1, KEYS), 2432, b"keys");
         assert!(refused(&keys, HASWELL).contains("keys"));
-        // What comes after all that is known today, and an area that is none.
+        // A future component that is unknown today, and an invalid area.
         for strange in [area(INTEL.0 + 64, INTEL.1 | 1 << 20, 1 << 20), area(832, 0, 4)] {
-            assert!(refused(&strange, HASWELL).contains("does not know"));
+            assert!(refused(&strange, HASWELL).contains("unknown type"));
         }
     }
 

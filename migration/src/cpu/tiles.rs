@@ -1,27 +1,30 @@
-//! The tile registers of AMX, which a process may use only after it has asked the kernel for them.
+//! Permission for the AMX tile registers, which a process must request from the kernel before it uses them.
 //!
-//! The permission belongs to the process, and is neither in its memory nor in its registers: without it the first tile instruction
-//! at the next node raises SIGILL. So it is read at each capture and asked for again at each arrival, home included, before any
-//! thread gets its registers or its alternate stack (Documentation/arch/x86/xstate.rst).
+//! The permission is kernel state of the process, stored neither in its memory nor in its registers. Without it, the
+//! first tile instruction on the next node raises SIGILL. It is therefore read at each capture and requested again at
+//! each restore, including at home, before any thread gets its registers or its alternate stack
+//! (Documentation/arch/x86/xstate.rst).
 
 use crate::process::batch::Batch;
 use crate::sys::processor;
 
-/// The arguments of `arch_prctl` that write the permitted components to `at`; `None` where no process can have tiles.
+/// Returns the `arch_prctl` arguments that write the permitted components to `address`, or `None` if this machine has
+/// no AMX.
 pub(crate) fn question(at: u64) -> Option<[u64; 6]> {
     are_among(processor::enabled_components()).then_some([GET_PERMISSION, at, 0, 0, 0, 0])
 }
 
-/// Whether a set of XSAVE components has them.
+/// Returns whether a set of XSAVE components includes the tile registers.
 pub(crate) fn are_among(components: u64) -> bool {
     components & 1 << COMPONENT != 0
 }
 
-/// Asks for them, where there are any. A thread that has something in them is not let onto another processor.
+/// Requests the permission if this machine has AMX. A thread with data in the tile registers is refused on a CPU
+/// without them anyway.
 pub(crate) fn request(batch: &mut Batch) {
     if are_among(processor::enabled_components()) {
         batch.must(
-            "asking for the registers of AMX",
+            "requesting permission to use the AMX registers",
             libc::SYS_arch_prctl,
             [REQUEST_PERMISSION, COMPONENT, 0, 0, 0, 0],
         );

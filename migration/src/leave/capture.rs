@@ -1,4 +1,4 @@
-//! Reading everything of a frozen process that is not a page.
+//! Captures all state of a frozen process except its memory pages.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -17,41 +17,41 @@ use crate::sys::ptrace::{self, Queue, Registers, RseqArea, SigInfo};
 use crate::travel::image::{Layout, MmFields, ProcessImage, SignalAction, ThreadImage};
 use crate::travel::supplement::Spent;
 
-/// Why a process could not be read.
+/// An error from capturing a process.
 #[derive(Debug, thiserror::Error)]
 pub enum CaptureError {
-    /// A file under `/proc`.
+    /// Reading a file under `/proc` failed.
     #[error("reading /proc/{0}")]
     Proc(u32, #[source] io::Error),
-    /// A register, a signal or an injected call.
+    /// Reading registers or signals, or an injected call, failed.
     #[error("reading the state of a thread")]
     Trace(#[from] TraceError),
-    /// Only its home knows how much processor time it has used.
-    #[error("it has a timer that counts its processor time (setitimer)")]
+    /// The process has a CPU-time interval timer, which only home could keep accurate.
+    #[error("it has a timer that counts its CPU time (setitimer)")]
     Timer,
-    /// An image has no room for them.
-    #[error("more than {PENDING_SIGNALS_MAX} signals wait for it; try again when it has handled them")]
+    /// More signals are pending than an image can hold.
+    #[error("it has more than {PENDING_SIGNALS_MAX} pending signals; try again when it has handled them")]
     Signals,
 }
 
-/// How calls are injected into the process that is read.
+/// How system calls are injected into the process that is captured.
 #[derive(Clone, Copy, Debug)]
 pub enum Access<'a> {
-    /// A program at home before its move: it must survive the warden.
+    /// For a program at home before its move, which must keep running if the warden dies during a call.
     Healing(&'a HealingArea),
-    /// A body: `syscall; int3` at the address, and a scratch page of homing's own.
+    /// For a body, which has homing's `syscall; int3` code and a scratch page.
     Trap {
-        /// Of the code.
+        /// Address of the code.
         code: u64,
-        /// Of the scratch page.
+        /// Address of the scratch page.
         scratch: u64,
     },
 }
 
-/// Reads the process. The threads stay frozen, and as they were.
+/// Captures the image of a frozen process. Its threads stay frozen and unchanged.
 ///
 /// # Errors
-/// When it dies meanwhile, or `/proc` does not answer as documented.
+/// Fails if the process dies or `/proc` has unexpected content.
 pub fn capture(
     frozen: &mut Frozen,
     layout: Layout,
@@ -71,8 +71,8 @@ pub fn capture(
     };
     let mut injected =
         Injected { has_timer: false, scratch: 0, memory: &memory, actions: special, image: &mut image };
-    // At home they stay in the queues of the threads that become the deputy. A body's are read first, so that all threads are
-    // still in `frozen` if there are too many.
+    // At home, pending signals stay queued for the threads that become the deputy. A body's are read first, so that all
+    // threads are still in `frozen` if there are too many.
     let mut pending = match access {
         Access::Healing(_) => Vec::new(),
         Access::Trap { .. } => {
@@ -123,16 +123,17 @@ pub fn capture(
         let uncaught = |thread: &FrozenThread| thread.signal.is_some_and(|info| !image.catches(info.signo()));
         let theirs: Vec<bool> = frozen.threads.iter().map(uncaught).collect();
         for (seen, _) in image.threads.iter_mut().zip(theirs).filter(|(_, is_home_s)| *is_home_s) {
-            // Home's kernel acts on it, when the thread is a deputy's: nobody waits for the program elsewhere.
+            // A signal without a handler is left to home's kernel, which applies it to the deputy. It does not travel
+            // with the image.
             seen.pending.clear();
         }
     }
     Ok(image)
 }
 
-/// What only the process itself can ask the kernel for.
+/// Reads the state that only the process itself can query, using injected calls.
 struct Injected<'a> {
-    /// One that counts processor time is running.
+    /// Whether a CPU-time interval timer is running.
     has_timer: bool,
     scratch: u64,
     memory: &'a File,
@@ -147,13 +148,13 @@ impl Injected<'_> {
         }
         self.has_timer = timers::any_runs(remote, self.memory, self.scratch)?;
         if let Some(args) = tiles::question(self.scratch) {
-            remote.must("reading which registers are permitted", libc::SYS_arch_prctl, args)?;
+            remote.must("reading the permitted XSAVE components", libc::SYS_arch_prctl, args)?;
             let mut word = [0; 8];
             self.read(&mut word)?;
             self.image.supplement.may_use_tiles = tiles::are_among(u64::from_le_bytes(word));
         }
-        self.image.mm.brk = remote.must("reading the break", libc::SYS_brk, [0; 6])?;
-        // Before Linux 6.3 nobody can tell; then it is registered for all, which does no harm.
+        self.image.mm.brk = remote.must("reading the program break", libc::SYS_brk, [0; 6])?;
+        // Before Linux 6.3 the registrations cannot be read. Assume all of them, which is harmless.
         self.image.membarrier = remote
             .call(libc::SYS_membarrier, [MEMBARRIER_GET_REGISTRATIONS, 0, 0, 0, 0, 0])?
             .map_or(u32::MAX, |bits| u32::try_from(bits).unwrap_or(0));
@@ -179,14 +180,14 @@ impl Injected<'_> {
         let mut raw = [0; 24];
         self.read(&mut raw)?;
         let [pointer, flags, size] = words(&raw);
-        // SS_ONSTACK (1) reports where the thread is now; it is not part of what was set.
+        // SS_ONSTACK (1) only reports which stack the thread is on; it is not part of the setting.
         seen.alternate_stack = (pointer, (flags & !1 & 0xffff_ffff) as i32, size);
         Ok(())
     }
 
     fn spent(&self, remote: &mut Remote<'_>, who: i32) -> Result<Spent, CaptureError> {
         let args = [who.unsigned_abs().into(), self.scratch, 0, 0, 0, 0];
-        remote.must("reading the processor time", libc::SYS_getrusage, args)?;
+        remote.must("reading the CPU time", libc::SYS_getrusage, args)?;
         let mut raw = [0; 32];
         self.read(&mut raw)?;
         Ok(Spent::from_usage(&raw))
@@ -220,7 +221,7 @@ fn thread_image(
     })
 }
 
-/// A restartable sequence that was interrupted is aborted, as the kernel does at any preemption.
+/// Aborts an interrupted restartable sequence, as the kernel does on preemption.
 pub(crate) fn leave_critical_section(registers: &mut Registers, rseq: RseqArea, memory: &File) {
     if rseq.pointer == 0 {
         return;
@@ -276,7 +277,7 @@ fn words(raw: &[u8; 24]) -> [u64; 3] {
     })
 }
 
-/// In one queue: half of a message.
+/// Maximum pending signals per queue; they fill half of a message.
 const PENDING_SIGNALS_MAX: usize = 4096;
 
 const SIGNALS: u64 = 64;

@@ -1,7 +1,7 @@
-//! Turning a frozen original into a deputy, once its body runs elsewhere.
+//! Turns a frozen original process into a deputy, once its body runs elsewhere.
 //!
-//! The deputy keeps its pid, files and file mappings; its private memory is given back. After this it has no code of
-//! its own any more: it dies with its warden.
+//! The deputy keeps its PID, files and file mappings, and its private memory is freed. It can then no longer run by
+//! itself, so it is killed if its warden dies.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
@@ -20,20 +20,20 @@ use crate::sys::ptrace::{EXIT_KILL, OPTIONS};
 use crate::sys::signal;
 use crate::travel::image::{Backing, Layout, ProcessImage, SignalAction};
 
-/// A shadow thread before its first call: stopped, with nothing left to run.
+/// A shadow thread that is stopped and has not made its first call yet.
 #[derive(Debug)]
 pub struct ShadowThread {
-    /// Its thread id.
+    /// ID of the thread.
     pub tid: u32,
-    /// The thread.
+    /// The ptrace handle of the thread.
     pub task: Stopped,
 }
 
-/// Takes the frozen process as a deputy. Slot n is mapped for the n-th thread. Its memory is out of the way, and is to be
-/// given back.
+/// Turns the frozen process into a deputy and maps call buffer slot n for its n-th thread. Its private memory is moved
+/// aside and returned, for the caller to free gradually.
 ///
 /// # Errors
-/// When a thread dies meanwhile; the body is then without a home and must end.
+/// Fails if a thread dies in the meantime. The body then has no deputy and must be killed.
 pub fn deputize(
     frozen: Frozen,
     image: &ProcessImage,
@@ -74,7 +74,7 @@ pub fn deputize(
     }
     let unused = give_back(&mut shadows, image, area, foothold, waiter)?;
     for (tid, signal) in uncaught {
-        // It was about to be delivered. A thread that is gone needs none.
+        // Resend the signal that was about to be delivered. This fails only if the thread has exited.
         let _ = signal::tgkill(pid, tid, signal);
     }
     Ok((shadows, unused))
@@ -83,19 +83,20 @@ pub fn deputize(
 /// Maps the buffer area of one shadow thread.
 ///
 /// # Errors
-/// When the thread dies.
+/// Fails if the thread dies.
 pub fn map_slot(remote: &mut Remote<'_>, foothold: Foothold, index: u32) -> Result<(), TraceError> {
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE | libc::MAP_NORESERVE;
     let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
     let args = [foothold.slot(index), SLOT_BYTES, protection, flags as u64, u64::MAX, 0];
     match remote.call(libc::SYS_mmap, args)? {
-        // A slot that a former thread of this number has left is as good as a new one.
+        // A slot left by an earlier thread with this index can be reused.
         Ok(_) | Err(crate::sys::Errno(libc::EEXIST)) => Ok(()),
         Err(errno) => Err(TraceError::Kernel { what: "mapping a call buffer", tid: 0, errno }),
     }
 }
 
-/// Private memory goes; file mappings stay but their private copies go; the pages with the arguments stay for `ps`.
+/// Releases private memory and the private copies of file pages. File mappings stay, and so do the pages with the
+/// command line, for `ps`.
 fn give_back(
     shadows: &mut [ShadowThread],
     image: &ProcessImage,
@@ -105,7 +106,7 @@ fn give_back(
 ) -> Result<UnusedMemory, BuildError> {
     let mut unused = UnusedMemory::beside(&image.layout, foothold);
     let Some(leader) = shadows.first_mut() else { return Ok(unused) };
-    // The typestate moves by value; the leader's place is filled again below.
+    // The ptrace handle must be moved by value; the leader's handle is put back below.
     let task =
         std::mem::replace(&mut leader.task, crate::process::tracee::Running::attached(leader.tid).stopped());
     let mask = task.mask()?;
@@ -114,14 +115,15 @@ fn give_back(
     for (start, end, keep) in drops(&image.layout, image.mm.arg_start) {
         if keep {
             let args = [start, end - start, libc::MADV_DONTNEED as u64, 0, 0, 0];
-            // A locked mapping refuses the advice: its copies stay, which costs memory and nothing else.
+            // A locked mapping refuses the advice and keeps its copies, which only costs memory.
             batch.attempt(libc::SYS_madvise, args);
         } else {
             unused.take(&mut remote, &mut batch, start..end)?;
         }
     }
     for page in area.pages() {
-        // In a file mapping it has gone with the other copies; a former one may be in memory that is unmapped.
+        // Errors are ignored: in a file mapping the page was discarded above, and an earlier one may no longer be
+        // mapped.
         batch.attempt(libc::SYS_madvise, [page, PAGE, libc::MADV_DONTNEED as u64, 0, 0, 0]);
     }
     batch.run(&mut remote)?;
@@ -131,7 +133,7 @@ fn give_back(
     Ok(unused)
 }
 
-/// What is given back: start, end, and whether the mapping itself stays.
+/// Returns the ranges to release, as start, end, and whether the mapping itself is kept.
 fn drops(layout: &Layout, arg_start: u64) -> Vec<(u64, u64, bool)> {
     let arguments = arg_start & !(PAGE - 1);
     let mut drops = Vec::new();
@@ -149,8 +151,9 @@ fn drops(layout: &Layout, arg_start: u64) -> Vec<(u64, u64, bool)> {
     drops
 }
 
-/// What home's kernel has in place of a program's action: it must know what is ignored, and what becomes of children. A signal with a
-/// handler stops at the tracer and goes no further, so the default action will do, unless setting that would drop the signals that wait.
+/// Returns the signal action to install in the deputy in place of the program's. Home's kernel needs to know only which
+/// signals are ignored and how children are reaped. The tracer intercepts signals that have a handler, so the default
+/// action is enough for them, unless setting it would discard pending signals.
 #[must_use]
 pub fn deputy_action(number: i32, action: SignalAction) -> SignalAction {
     let handler = match action.handler {
@@ -162,8 +165,8 @@ pub fn deputy_action(number: i32, action: SignalAction) -> SignalAction {
 }
 
 impl Work<'_> {
-    /// Takes back what the kernel would write to memory that is about to go: without it the thread is killed with
-    /// SIGSEGV at its next return to user mode (measured for rseq).
+    /// Unregisters the addresses that the kernel writes to, because their memory is about to be unmapped. With rseq
+    /// still registered, the thread would get SIGSEGV at its next return to user mode.
     fn unregister(&mut self, rseq: crate::travel::image::RseqArea, robust: bool) -> Result<(), BuildError> {
         if rseq.pointer != 0 {
             let args = [rseq.pointer, u64::from(rseq.size), RSEQ_UNREGISTER, u64::from(rseq.signature), 0, 0];
@@ -189,7 +192,7 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// Handlers are gone with the memory.
+    /// Replaces the program's signal handlers, which cannot run once its memory is gone.
     fn forget_handlers(&mut self, image: &ProcessImage) -> Result<(), BuildError> {
         for (signal, action) in &image.actions {
             if action.handler > IGNORE {
@@ -202,7 +205,7 @@ impl Work<'_> {
     /// Sets one signal action.
     ///
     /// # Errors
-    /// When the process dies.
+    /// Fails if the process dies.
     pub fn set_action(&mut self, signal: i32, action: SignalAction) -> Result<(), BuildError> {
         self.put(0, &action.to_bytes())?;
         let args = [u64::from(signal.unsigned_abs()), self.foothold.scratch(), 0, 8, 0, 0];

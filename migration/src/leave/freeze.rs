@@ -1,4 +1,4 @@
-//! Stopping every thread of a process, and letting all of them go again.
+//! Stops all threads of a process with ptrace, and resumes them again.
 
 use std::collections::HashSet;
 use std::io;
@@ -13,13 +13,13 @@ use crate::sys::ptrace::{OPTIONS, Resume, SigInfo};
 use crate::sys::wait::Event;
 use crate::vdso::Vdso;
 
-/// Why a process was not frozen; it runs on as before.
+/// An error from freezing a process. The process keeps running as before.
 #[derive(Debug, thiserror::Error)]
 pub enum FreezeError {
-    /// It is gone, or not readable.
+    /// The process has exited, or its thread list cannot be read.
     #[error("reading the threads of process {0}")]
     Threads(u32, #[source] io::Error),
-    /// Stopped by job control.
+    /// The process is stopped by job control.
     #[error("process {0} is stopped by signal {1}; continue it first (kill -CONT {0})")]
     JobStopped(u32, i32),
     /// Threads appear faster than they can be stopped.
@@ -32,23 +32,23 @@ pub enum FreezeError {
     Thread(u32, #[source] TraceError),
 }
 
-/// A thread that was stopped where it was.
+/// A thread that was stopped by the freeze.
 #[derive(Debug)]
 pub struct FrozenThread {
-    /// The thread.
+    /// The ptrace handle of the thread.
     pub task: Stopped,
-    /// The signal that was about to be delivered: it must not get lost.
+    /// The signal that was about to be delivered, which must not be lost.
     pub signal: Option<SigInfo>,
 }
 
-/// A process whose threads all stand still.
+/// A process whose threads are all stopped.
 #[derive(Debug)]
 pub struct Frozen {
-    /// Its pid.
+    /// PID of the process.
     pub pid: u32,
-    /// The leader first, then by thread id.
+    /// All threads: the leader first, then by thread ID.
     pub threads: Vec<FrozenThread>,
-    /// What the threads waited for just before, as far as their registers will not tell it.
+    /// The blocking calls that the threads were in just before the freeze, where their registers do not show this.
     pub waits: Waits,
 }
 
@@ -56,13 +56,13 @@ impl Frozen {
     /// Attaches to and stops every thread.
     ///
     /// # Errors
-    /// When one of them cannot be stopped; all others run on.
+    /// Fails if a thread cannot be stopped; all others are then resumed.
     pub fn new(pid: u32, waiter: &Waiter) -> Result<Frozen, FreezeError> {
         let waits = Waits::of(pid);
         let mut frozen = Frozen { pid, threads: Vec::new(), waits };
         for _ in 0..ROUNDS_MAX {
             match frozen.stop_new_threads(waiter) {
-                // The kernel leaves threads out of a list that is read while another one ends.
+                // The kernel may omit threads from the list if another thread exits while it is read.
                 Ok(0) if has_more_threads(pid, frozen.threads.len()) => std::thread::yield_now(),
                 Ok(0) => {
                     // Thread ids wrap round, so the leader's need not be the lowest.
@@ -83,8 +83,8 @@ impl Frozen {
         Err(FreezeError::Restless(pid))
     }
 
-    /// Lets every thread go, untraced, with the signal that was on its way; what an instruction has raised it will raise
-    /// again.
+    /// Detaches from every thread, delivering the signal that was pending delivery. Fault signals are not resent,
+    /// because the instruction raises them again.
     pub fn thaw(self) {
         drop(self.thaw_with_waits());
     }
@@ -95,7 +95,7 @@ impl Frozen {
     pub fn thaw_with_waits(self) -> Vec<TimedWait> {
         let mut waits = Vec::new();
         for thread in self.threads {
-            // A thread that has died needs no letting go.
+            // Errors are ignored: a thread that has died need not be detached.
             if let Ok(wait) = hide_interruption(self.pid, &thread.task, &self.waits) {
                 waits.extend(wait);
             }
@@ -121,12 +121,12 @@ impl Frozen {
             if stopped.contains(&tid) {
                 continue;
             }
-            // Without options: were a process or thread born between here and the stop, it would be traced as well, and
-            // nobody would ever let it go.
+            // Attach without options. Otherwise a process or thread created before the stop would be traced too, and
+            // never detached.
             match seize(pid, tid).and_then(|task| task.interrupt().map(|()| task)) {
                 Ok(task) => seized.push(task),
                 Err(TraceError::Died(_)) => {}
-                // EPERM: the kernel attaches to no thread that is on its way out.
+                // EPERM: the kernel does not attach to a thread that is exiting.
                 Err(_) if tid != pid && has_ended(pid, tid) => {}
                 Err(error) => {
                     self.take(seized, waiter);
@@ -138,7 +138,7 @@ impl Frozen {
         self.take(seized, waiter).map_or(Ok(count), Err)
     }
 
-    /// Waits for each one's stop; all are waited for, also after a failure, so that thawing reaches all.
+    /// Waits for each seized thread to stop. It continues after a failure, so that thawing reaches all of them.
     fn take(&mut self, seized: Vec<Running>, waiter: &Waiter) -> Option<FreezeError> {
         let mut failure = None;
         let vdso = if seized.is_empty() { None } else { Vdso::of(self.pid).ok() };
@@ -174,8 +174,8 @@ impl Frozen {
     }
 }
 
-/// Lets a thread go on to the delivery of a signal that waits for it and has a handler in its program. That runs before
-/// anything else the program does, also behind a call that has just ended; the deputy would hear of it later.
+/// Runs a thread up to the delivery of a pending signal that its program handles. That handler must run before anything
+/// else the program does, even after a call that has just finished; the deputy would report the signal too late.
 fn up_to_signal(mut task: Stopped, caught: u64, waiter: &Waiter) -> Result<(Stopped, Event), TraceError> {
     for _ in 0..STOPS_MAX {
         let awaited = caught & !task.mask()?;
@@ -186,7 +186,7 @@ fn up_to_signal(mut task: Stopped, caught: u64, waiter: &Waiter) -> Result<(Stop
         if let Some(event) = waiter.at_once(&running, DELIVERED_WITHIN)? {
             return Ok((running.stopped(), event));
         }
-        // Another thread has taken it, or the processor is busy.
+        // Another thread has taken the signal, or the CPU is busy.
         running.interrupt()?;
         let (stopped, event) = waiter.next(running)?;
         if event != Event::Stop(libc::SIGTRAP) {
@@ -197,9 +197,9 @@ fn up_to_signal(mut task: Stopped, caught: u64, waiter: &Waiter) -> Result<(Stop
     Ok((task, Event::Stop(libc::SIGTRAP)))
 }
 
-/// Lets a thread go on for a moment, and again, until it stops outside of the vdso; still without options, for what it may
-/// do in that moment. One that does little else than
-/// read clocks is taken where it is in the end, which is safe but for two instructions, see [`crate::vdso`].
+/// Resumes a thread briefly and repeatedly until it stops outside the vDSO. No ptrace options are set yet, since it may
+/// fork in that time. A thread that does little but read clocks is finally taken where it is, which is safe except at
+/// two instructions; see [`crate::vdso`].
 fn outside(mut task: Stopped, vdso: &Vdso, waiter: &Waiter) -> Result<(Stopped, Event), TraceError> {
     for _ in 0..STOPS_MAX {
         if !vdso.holds(&task.registers()?) {
@@ -216,7 +216,7 @@ fn outside(mut task: Stopped, vdso: &Vdso, waiter: &Waiter) -> Result<(Stopped, 
     Ok((task, Event::Stop(libc::SIGTRAP)))
 }
 
-/// Whether the process has more threads than so many, those not counted that have ended.
+/// Returns whether the process has more than `stopped_count` threads, not counting those that have exited.
 fn has_more_threads(pid: u32, known: usize) -> bool {
     let count = procfs::stat_field(pid, THREADS_FIELD).unwrap_or(0);
     let more = usize::try_from(count).unwrap_or(usize::MAX).saturating_sub(known);
@@ -224,7 +224,7 @@ fn has_more_threads(pid: u32, known: usize) -> bool {
     more > 0 && more > ended().count()
 }
 
-/// Whether a thread is a zombie, or gone.
+/// Returns whether a thread is a zombie or no longer exists.
 fn has_ended(pid: u32, tid: u32) -> bool {
     procfs::state(&format!("{pid}/task/{tid}")).map_or(true, |state| matches!(state, 'Z' | 'X'))
 }
@@ -257,16 +257,16 @@ fn hide_interruption(pid: u32, task: &Stopped, waits: &Waits) -> Result<Option<T
 const SEIZE_RETRIES: usize = 20;
 const SEIZE_PAUSE: Duration = Duration::from_millis(5);
 
-/// Passes over the thread list before giving up on a process that never stands still.
+/// Maximum passes over the thread list before giving up on a process that keeps creating threads.
 const ROUNDS_MAX: usize = 100;
 
 /// `num_threads` in proc(5)'s list for `stat`.
 const THREADS_FIELD: usize = 20;
 
-/// Stops of a thread that is met in the vdso again and again, each of some microseconds.
+/// Maximum number of times that a thread is resumed and stopped again, each of which takes a few microseconds.
 const STOPS_MAX: usize = 20;
 
-/// A thread that has a processor is there in some microseconds.
+/// How long to wait for a signal-delivery stop. A thread that has a CPU gets there within microseconds.
 const DELIVERED_WITHIN: Duration = Duration::from_millis(5);
 
 #[cfg(test)]
@@ -276,7 +276,7 @@ mod tests {
     use super::*;
     use crate::sys::signal;
 
-    /// A shell that waits for input, as a tracee that stands still.
+    /// Starts a shell that waits for input, and stops it as a tracee.
     fn stopped(script: &str, waiter: &Waiter) -> (std::process::Child, Stopped) {
         let mut child = Command::new("/bin/sh");
         let child = child.args(["-c", script]).stdin(Stdio::piped()).spawn().unwrap();
@@ -297,7 +297,7 @@ mod tests {
         let (mut child, task) = stopped("trap : USR1; read line", &waiter);
         let caught = procfs::signals(child.id()).unwrap().caught;
         let (task, event) = up_to_signal(task, caught, &waiter).unwrap();
-        assert_eq!(event, Event::Stop(libc::SIGTRAP), "none waits");
+        assert_eq!(event, Event::Stop(libc::SIGTRAP), "no signal is pending yet");
         signal::kill(child.id(), libc::SIGUSR1).unwrap();
         signal::kill(child.id(), libc::SIGWINCH).unwrap();
         let (_task, event) = up_to_signal(task, caught, &waiter).unwrap();

@@ -1,4 +1,5 @@
-//! Out of a process: what keeps it from leaving, its threads stopped and read, and what becomes of the original.
+//! The source side of a migration: checks for obstacles, freezes and captures the process, and turns the original into
+//! a deputy.
 
 pub mod capture;
 pub mod deputize;

@@ -1,4 +1,4 @@
-//! What keeps a whole process from being moved, besides its mappings; looked up without stopping it.
+//! Finds the reasons, other than its mappings, why a process cannot be migrated. The process is not stopped for this.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -13,20 +13,20 @@ use super::waits::Call;
 use crate::process::foothold::SLOTS_MAX;
 use crate::procfs;
 
-/// Every reason, each with what to do about it.
+/// Returns all obstacles to migrating a process, as messages that say what to do about them.
 ///
 /// # Errors
-/// When `/proc/PID` cannot be read: the process is gone.
+/// Fails if `/proc/PID` cannot be read because the process has exited.
 pub fn of(pid: u32) -> io::Result<Vec<String>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
     let tracer = procfs::status_value(&task, "TracerPid")?;
     if tracer != "0" {
         let name = tracer.parse().ok().and_then(|tracer| procfs::command(tracer).ok()).unwrap_or_default();
-        reasons.push(format!("it is traced by process {tracer} ({name}); let go of it there"));
+        reasons.push(format!("it is traced by process {tracer} ({name}); detach that tracer first"));
     }
     if procfs::state(&task)? == 'T' {
-        reasons.push(format!("it is stopped; let it go on first: kill -CONT {pid}"));
+        reasons.push(format!("it is stopped; continue it first: kill -CONT {pid}"));
     }
     reasons.extend(own(pid)?);
     for tid in procfs::threads(pid)? {
@@ -42,24 +42,24 @@ pub fn of(pid: u32) -> io::Result<Vec<String>> {
     Ok(reasons)
 }
 
-/// Those that count when it stands still, since much memory is sent before that.
+/// Returns the obstacles to check again once the process is frozen, since they may have arisen during the pre-copy.
 ///
 /// # Errors
-/// As [`of`].
+/// See [`find`].
 pub fn of_frozen(pid: u32) -> io::Result<Vec<String>> {
     Ok(own(pid)?.into_iter().chain(twins::among_children(pid).map(same_memory)).collect())
 }
 
 fn same_memory(twin: u32) -> String {
-    format!("process {twin} has the very same memory (clone with CLONE_VM)")
+    format!("process {twin} shares its address space (clone with CLONE_VM)")
 }
 
-/// Those that a program can give itself at any moment.
+/// Returns the obstacles that a program can create by itself at any time.
 fn own(pid: u32) -> io::Result<Vec<String>> {
     let task = pid.to_string();
     let mut reasons = Vec::new();
     let threads = procfs::threads(pid)?;
-    // A thread that has ended holds nothing.
+    // Skip threads that have exited.
     let statuses =
         threads.iter().filter_map(|tid| procfs::text(format!("/proc/{pid}/task/{tid}/status")).ok());
     let of_threads: BTreeSet<&str> = statuses.flat_map(|status| of_thread(&status)).collect();
@@ -68,18 +68,18 @@ fn own(pid: u32) -> io::Result<Vec<String>> {
         reasons.push("it is a 32-bit program; only 64-bit ones can be moved".to_owned());
     }
     if procfs::status_value(&task, "NSpid")?.split_whitespace().count() > 1 {
-        reasons.push("it has a process number of its own in a container; start it outside".to_owned());
+        reasons.push("it runs in a container with its own PID namespace; start it outside".to_owned());
     } else if has_strange_children(pid) {
-        reasons.push("its next child will be the first process of a container; start it outside".to_owned());
+        reasons.push("its next child will be the first process of a container (a new PID namespace); start it outside".to_owned());
     }
     if has_timer_of_processor_time(pid) {
-        reasons.push("it has a timer that counts its processor time (timer_create)".to_owned());
+        reasons.push("it has a timer that counts its CPU time (timer_create)".to_owned());
     }
     if processor_time_is_limited(pid)? {
-        reasons.push("its processor time is limited (ulimit -t); start it without".to_owned());
+        reasons.push("its CPU time is limited (ulimit -t); start it without the limit".to_owned());
     }
     if procfs::state(&format!("{task}/task/{task}"))? == 'Z' {
-        reasons.push("its first thread has ended, and others go on".to_owned());
+        reasons.push("its main thread has ended while other threads still run".to_owned());
     }
     let count = threads.len();
     if count > SLOTS_MAX as usize {
@@ -87,11 +87,12 @@ fn own(pid: u32) -> io::Result<Vec<String>> {
     }
     let opened = opened(pid);
     if let Some(what) = asynchronous_io(pid, &opened) {
-        reasons.push(format!("it uses {what}, whose requests the kernel keeps; start it without"));
+        reasons.push(format!("it uses {what}, whose requests are kernel state that cannot be moved; start it without"));
     }
     if opened.iter().any(|path| path.as_os_str() == format!("/proc/{pid}/mem").as_str()) {
         reasons.push(
-            "it has its own memory open as a file (/proc/self/mem), and would write past it".to_owned(),
+            "it has its own memory open as a file (/proc/self/mem), and writes to that would not \
+             reach the moved process".to_owned(),
         );
     }
     Ok(reasons)
@@ -115,15 +116,15 @@ pub(crate) fn has_userfaultfd(pid: u32) -> bool {
     opened(pid).iter().any(|path| path.as_os_str() == "anon_inode:[userfaultfd]")
 }
 
-/// Whether its children will have process numbers in another namespace.
+/// Returns whether the process's children will be in a different PID namespace.
 fn has_strange_children(pid: u32) -> bool {
     let namespace = |name| fs::read_link(format!("/proc/{pid}/ns/{name}")).ok();
-    // The link cannot be read until that namespace has its first process. A process that is ending has no namespaces.
+    // The link cannot be read until that namespace has its first process. An exiting process has no namespaces at all.
     namespace("pid_for_children") != namespace("pid") && namespace("mnt").is_some()
 }
 
 fn has_timer_of_processor_time(pid: u32) -> bool {
-    // Without this file nobody can tell.
+    // If the kernel lacks this file, such timers cannot be detected.
     let timers = procfs::text(format!("/proc/{pid}/timers")).unwrap_or_default();
     let mut clocks =
         timers.lines().filter_map(|line| line.strip_prefix("ClockID: ")?.trim().parse::<i32>().ok());
@@ -132,20 +133,20 @@ fn has_timer_of_processor_time(pid: u32) -> bool {
     })
 }
 
-/// Each node counts what was spent there.
+/// Returns whether `RLIMIT_CPU` is set. It cannot be enforced, because each node counts only the time spent there.
 fn processor_time_is_limited(pid: u32) -> io::Result<bool> {
     let limits = procfs::text(format!("/proc/{pid}/limits"))?;
     let line = limits.lines().find_map(|line| line.strip_prefix("Max cpu time"));
     Ok(line.and_then(|line| line.split_whitespace().next()).is_some_and(|soft| soft != "unlimited"))
 }
 
-/// What its descriptors are.
+/// Returns the link targets of the process's open descriptors.
 fn opened(pid: u32) -> Vec<PathBuf> {
     let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     links.filter_map(|entry| fs::read_link(entry.path()).ok()).collect()
 }
 
-/// Whether a hold is one that mostly lasts a millisecond.
+/// Returns whether an obstacle is transient; these usually last about a millisecond.
 #[must_use]
 pub fn is_passing(hold: &str) -> bool {
     hold.ends_with(IN_VFORK)
@@ -153,7 +154,7 @@ pub fn is_passing(hold: &str) -> bool {
 
 const IN_VFORK: &str = "waits until a child of vfork(2) has started its program; try again then";
 
-/// From the class in the header of its executable.
+/// Returns whether the ELF header of the process's executable declares it 32-bit.
 pub(crate) fn is_32_bit(pid: u32) -> bool {
     let mut class = [0];
     let read =
@@ -190,7 +191,7 @@ fn asynchronous_io(pid: u32, opened: &[PathBuf]) -> Option<&'static str> {
     })
 }
 
-/// `EI_CLASS` of an ELF header and its value for 32 bits.
+/// Offset of `EI_CLASS` in an ELF header, and its value for 32-bit files.
 const CLASS_AT: u64 = 4;
 const CLASS_32: u8 = 1;
 
@@ -201,19 +202,19 @@ mod tests {
 
     use super::*;
 
-    /// Until `wanted` is among the reasons, which may take the program a moment.
+    /// Waits until an obstacle contains `wanted`, which may take a moment, and then kills the child.
     fn held(child: &mut Child, wanted: &str) {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
-            let found = of(child.id()).expect("a process that is there");
+            let found = of(child.id()).expect("cannot inspect the child process");
             if found.iter().any(|reason| reason.contains(wanted)) {
                 break;
             }
             assert!(Instant::now() < deadline, "{wanted} is not in {found:?}");
             std::thread::yield_now();
         }
-        child.kill().expect("an end");
-        child.wait().expect("its end");
+        child.kill().expect("cannot kill the child");
+        child.wait().expect("cannot reap the child");
     }
 
     fn perl(script: &str) -> Child {
@@ -223,9 +224,9 @@ mod tests {
     #[test]
     fn an_ordinary_process_is_not_held() {
         let mut sleeper = Command::new("sleep").arg("60").spawn().expect("sleep");
-        let found = of(sleeper.id()).expect("a process that is there");
-        sleeper.kill().expect("an end");
-        sleeper.wait().expect("its end");
+        let found = of(sleeper.id()).expect("cannot inspect the child process");
+        sleeper.kill().expect("cannot kill the child");
+        sleeper.wait().expect("cannot reap the child");
         assert_eq!(found, Vec::<String>::new());
     }
 
@@ -247,7 +248,7 @@ mod tests {
 
     #[test]
     fn a_filtered_process_is_held() {
-        // prctl(PR_SET_SECCOMP, SECCOMP_MODE_STRICT): it may still read.
+        // prctl(PR_SET_SECCOMP, SECCOMP_MODE_STRICT), which still allows `read`.
         held(&mut perl("syscall(157, 22, 1, 0, 0, 0); sysread(STDIN, $_, 1) while 1"), "seccomp");
     }
 
@@ -260,21 +261,21 @@ mod tests {
             if of(child.id()).is_ok_and(|found| found.iter().any(|reason| reason.contains("io_uring"))) {
                 break;
             }
-            if child.try_wait().expect("a status").is_some() {
+            if child.try_wait().expect("cannot poll the child's status").is_some() {
                 println!("this kernel has no io_uring");
                 return;
             }
-            assert!(Instant::now() < deadline, "a ring was not found");
+            assert!(Instant::now() < deadline, "the io_uring was not detected");
             std::thread::yield_now();
         }
-        child.kill().expect("an end");
-        child.wait().expect("its end");
+        child.kill().expect("cannot kill the child");
+        child.wait().expect("cannot reap the child");
     }
 
     #[test]
     fn a_parent_of_a_vfork_child_is_held() {
-        // vfork(2) in perl would return into the parent's frames; clone(CLONE_VFORK) with memory of its own does not.
-        // The child dies with its parent (PR_SET_PDEATHSIG), also if that is dead by then.
+        // vfork(2) in perl would corrupt the parent's stack; clone(CLONE_VFORK) without CLONE_VM does not. The child
+        // exits with its parent (PR_SET_PDEATHSIG), even if the parent has already died.
         let mut parent = perl(
             "my $parent = $$; my $child = syscall(56, 0x4000 | 17, 0, 0, 0, 0);
              if ($child == 0) { syscall(157, 1, 9, 0, 0, 0); exit if getppid() != $parent } sleep 60",

@@ -1,27 +1,29 @@
-//! Shared memory of System V, and when it may leave.
+//! Decides when a System V shared memory segment may migrate.
 //!
-//! The kernel tells nobody when a process attaches a segment, so a newcomer at home cannot be made to wait for the content, as one
-//! who opens a file is. A segment therefore leaves only if no newcomer is expected: it was removed, and ends with its last mapping.
+//! The kernel sends no notification when a process attaches a segment. A process that attaches at home therefore cannot
+//! be made to wait for the content, as one that opens a file can. So a segment migrates only if no new attachment is
+//! expected: it is marked for removal, and ends with its last mapping.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
 use crate::procfs::{self, MapLine};
 
-/// Whether the segment that a process has mapped here may leave with it.
+/// Returns whether the segment behind this mapping may migrate with the process.
 pub(crate) fn may_leave(pid: u32, map: &MapLine, memory: &File) -> bool {
     let table = procfs::text("/proc/sysvipc/shm").unwrap_or_default();
     let Some((mode, bytes)) = map.segment().and_then(|id| find(&table, id)) else { return false };
     are_ours(pid) && (mode & REMOVED != 0 || is_interlock(bytes, map.start, memory))
 }
 
-/// Whether the segments of a process have the ids of this node: each IPC namespace counts its own.
+/// Returns whether a process is in this process's IPC namespace, since segment IDs are valid only within one.
 pub(crate) fn are_ours(pid: u32) -> bool {
     fs::read_link(format!("/proc/{pid}/ns/ipc")).ok() == fs::read_link("/proc/self/ns/ipc").ok()
 }
 
-/// PostgreSQL keeps a header in a segment, written once, only so that a second server can count who is attached. Both stay true
-/// at home: deputies are attached, and a single page is not given back.
+/// Detects PostgreSQL's interlock segment. It holds only a header that is written once, and exists so that a second
+/// server can count the attachments. Both stay correct at home: deputies remain attached, and a single page is never
+/// freed.
 fn is_interlock(bytes: u64, at: u64, memory: &File) -> bool {
     let mut magic = [0; 4];
     bytes <= INTERLOCK_BYTES_MAX
@@ -29,7 +31,7 @@ fn is_interlock(bytes: u64, at: u64, memory: &File) -> bool {
         && u32::from_le_bytes(magic) == INTERLOCK_MAGIC
 }
 
-/// Mode and size of a segment in the kernel's table.
+/// Looks up the mode and size of a segment in the text of `/proc/sysvipc/shm`.
 fn find(table: &str, id: u64) -> Option<(u32, u64)> {
     table.lines().find_map(|line| {
         let mut words = line.split_whitespace().skip(1);
@@ -38,10 +40,10 @@ fn find(table: &str, id: u64) -> Option<(u32, u64)> {
     })
 }
 
-/// `SHM_DEST`.
+/// `SHM_DEST`: the segment is marked for removal.
 const REMOVED: u32 = 0o1000;
 
-/// `PGShmemMagic`, and room for a `PGShmemHeader`.
+/// PostgreSQL's `PGShmemMagic`, and an upper bound for the size of its `PGShmemHeader`.
 const INTERLOCK_MAGIC: u32 = 679_834_894;
 const INTERLOCK_BYTES_MAX: u64 = 128;
 

@@ -1,4 +1,4 @@
-//! Processes that see each other's writes to memory: all of them move, or none does.
+//! Finds the processes that share writable memory, which must all migrate together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -12,51 +12,53 @@ use super::segments;
 use crate::procfs::{self, MapLine};
 use crate::travel::shared;
 
-/// Who moves together.
+/// A group of processes that share memory and so migrate together.
 #[derive(Debug, Default)]
 pub struct Sharers {
-    /// The process that was asked for comes first.
+    /// PIDs of the group, starting with the process whose move was requested.
     pub pids: Vec<u32>,
     sharing: Sharing,
-    /// What of the memory others could have: it has a name, or is open somewhere.
+    /// Shared memory objects that other processes could obtain, because they have a name or are open somewhere.
     files: BTreeSet<u64>,
-    /// Who has it open and does not move with them.
+    /// Processes outside the group that have one of the objects open.
     strangers: Vec<u32>,
-    /// All processes of this node at that time.
+    /// All processes on this node at the time of the last search.
     seen: BTreeSet<u32>,
 }
 
 impl Sharers {
-    /// Finds all processes that share memory with this one, or with one that does.
+    /// Finds all processes that share memory with this one, directly or transitively.
     ///
     /// # Errors
-    /// When its mappings cannot be read: it is gone.
+    /// Fails if the process has exited and its mappings cannot be read.
     pub fn of(pid: u32) -> io::Result<Sharers> {
         let mut sharers = Sharers { pids: vec![pid], ..Sharers::default() };
         sharers.search(Sharing::of(pid)?)?;
         Ok(sharers)
     }
 
-    /// Whether any memory is shared, if only with itself.
+    /// Returns whether the group has any shared memory, even if only one process maps it.
     #[must_use]
     pub fn shares_memory(&self) -> bool {
         !self.sharing.shared.is_empty()
     }
 
-    /// Takes in who has joined them, while all that are known stand still; whether anybody has.
+    /// Adds the processes that have joined the group since the last search, and returns whether there were any. Call it
+    /// while all known members are frozen.
     ///
     /// # Errors
-    /// When the processes cannot be listed.
+    /// Fails if the processes cannot be listed.
     pub fn have_grown(&mut self) -> io::Result<bool> {
-        // They have run since the last search, and may have made memory and children.
+        // The members have run since the last search, and may have created shared memory and children.
         let mut present = Sharing::default();
         self.pids.iter().filter_map(|pid| Sharing::of(*pid).ok()).for_each(|sharing| present.join(sharing));
         self.search(present)
     }
 
-    /// Finds who else has something of what the known ones have; whether anybody has.
+    /// Adds all processes that map any of the group's memory, and returns whether there were any.
     fn search(&mut self, present: Sharing) -> io::Result<bool> {
-        // What nobody can open goes from parent to child alone, so who did not have it at the last search does not have it.
+        // Memory that cannot be opened spreads only by fork, so a process that lacked it at the last search still lacks
+        // it.
         let may_have_spread = !self.files.is_empty() || !present.is_within(&self.sharing);
         let (former, known) = (std::mem::take(&mut self.seen), self.pids.len());
         self.sharing = present;
@@ -73,7 +75,7 @@ impl Sharers {
     }
 
     fn take_in(&mut self, others: Vec<u32>) {
-        // Those that end meanwhile share nothing any more.
+        // Skip processes that exit in the meantime.
         let mut others: BTreeMap<u32, Sharing> =
             others.into_iter().filter_map(|other| Some((other, Sharing::of(other).ok()?))).collect();
         while let Some(next) =
@@ -84,7 +86,7 @@ impl Sharers {
         }
     }
 
-    /// Looks which of the memory somebody can open, or has open.
+    /// Determines which of the shared objects other processes can open or have open.
     fn find_files(&mut self) {
         let Sharing { shared, is_file, .. } = &self.sharing;
         if is_file.is_empty() {
@@ -96,7 +98,7 @@ impl Sharers {
             file.is_some_and(|file| file.nlink() > 0)
         };
         self.files = is_file.iter().copied().filter(has_name).collect();
-        // A warden has it open for a move.
+        // Skip this process: the warden opens the objects for the migration.
         let others = self.seen.iter().filter(|pid| **pid != std::process::id());
         let open: Vec<u32> = others.copied().filter(|pid| has_open(*pid, is_file)).collect();
         if !open.is_empty() {
@@ -106,16 +108,16 @@ impl Sharers {
             open.into_iter().filter(|pid| !self.pids.contains(pid) && !is_ending(*pid)).collect();
     }
 
-    /// Why the shared memory itself has to stay, if so.
+    /// Returns the reasons, if any, why the shared memory itself cannot migrate.
     #[must_use]
     pub fn obstacles(&self) -> Vec<String> {
         let Sharing { shared, copied, .. } = &self.sharing;
         let mut found = Vec::new();
         if copied.iter().any(|memory| shared.contains_key(memory)) {
-            found.push("one process has a copy of its own of memory that others share".to_owned());
+            found.push("one process has a private mapping of memory that others share".to_owned());
         }
         for memory in self.files.iter().filter_map(|memory| shared.get(memory)) {
-            // What is gone by now is seen when the processes stand still.
+            // An object that has disappeared by now is noticed when the processes are frozen.
             let seals = File::open(memory).ok().and_then(|file| fcntl_get_seals(file).ok());
             if seals.is_some_and(|seals| seals.intersects(SealFlags::WRITE | SealFlags::FUTURE_WRITE)) {
                 found.push("its shared memory is sealed (F_SEAL_WRITE)".to_owned());
@@ -128,7 +130,7 @@ impl Sharers {
         found
     }
 
-    /// What the shared memory takes.
+    /// Returns the number of bytes allocated to the shared memory.
     #[must_use]
     pub fn shared_bytes(&self) -> u64 {
         let sizes = self.sharing.shared.values().filter_map(|memory| fs::metadata(memory).ok());
@@ -144,15 +146,15 @@ pub fn memory_ids(pid: u32) -> io::Result<Vec<u64>> {
     Ok(Sharing::of(pid)?.shared.into_keys().collect())
 }
 
-/// Whether a process has ended, or has given up its memory on the way to that.
+/// Returns whether a process has exited, or is exiting and has already released its memory.
 #[must_use]
 pub fn is_ending(pid: u32) -> bool {
-    // A process whose first thread has ended shows no memory either.
+    // A process whose main thread has exited shows no memory either, so check its thread count too.
     procfs::status_value(&pid.to_string(), "VmSize").is_err()
         && procfs::threads(pid).map_or(true, |threads| threads.len() <= 1)
 }
 
-/// Whether any process but these has this memory, mapped or open.
+/// Returns whether any process other than `members` has this shared object mapped or open.
 #[must_use]
 pub fn has_strangers(memory: u64, known: &[u32]) -> bool {
     let others = pids().unwrap_or_default().into_iter();
@@ -162,14 +164,14 @@ pub fn has_strangers(memory: u64, known: &[u32]) -> bool {
     others.any(|pid| has_mapped(pid) || has_open(pid, &BTreeSet::from([memory])))
 }
 
-/// The memory of one process, or of several, that others may have, too.
+/// The shareable memory objects that one or more processes have mapped.
 #[derive(Debug, Default)]
 struct Sharing {
-    /// By its number, where it can be opened.
+    /// Objects mapped shared, by ID, each with a path through which it can be opened.
     shared: BTreeMap<u64, PathBuf>,
-    /// Of that, what can be open as a file.
+    /// Those of the shared objects that a process can have open as a file.
     is_file: BTreeSet<u64>,
-    /// Mapped so that writes are seen by nobody else.
+    /// Objects mapped privately, so that other processes do not see the writes.
     copied: BTreeSet<u64>,
 }
 
@@ -192,7 +194,7 @@ impl Sharing {
         Ok(sharing)
     }
 
-    /// Whether one has memory of the other that somebody writes for both.
+    /// Returns whether one side maps an object that the other side maps shared.
     fn meets(&self, other: &Sharing) -> bool {
         let sees = |one: &Sharing, other: &Sharing| {
             let mut all = one.shared.keys().chain(&one.copied);
@@ -213,13 +215,13 @@ impl Sharing {
     }
 }
 
-/// Whether a process has one of these open as a file.
+/// Returns whether a process has one of these shared objects open as a file.
 #[must_use]
 pub fn has_open(pid: u32, memories: &BTreeSet<u64>) -> bool {
     open_in(pid).any(|number| memories.contains(&number))
 }
 
-/// The numbers of the memory that a process has open as files.
+/// Returns the IDs of the shared memory objects that a process has open as files.
 pub fn open_in(pid: u32) -> impl Iterator<Item = u64> {
     let entries = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     let is_memory =
@@ -235,7 +237,7 @@ pub(super) fn pids() -> io::Result<BTreeSet<u32>> {
     Ok(names.filter_map(|name| name.to_str()?.parse().ok()).collect())
 }
 
-/// Of `st_blocks`.
+/// Unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use crate::process::tracee::{TraceError, Waiter};
 use crate::procfs;
 use crate::sys::signal::bit;
 
-/// Returns whether the signal handlers of a process suggest such a timer.
+/// Returns whether the signal handlers of a process suggest that it uses a CPU-time interval timer.
 ///
 /// Go and interactive shells catch every fatal signal, even SIGXFSZ, so their handlers suggest nothing.
 #[must_use]
@@ -23,10 +23,10 @@ pub fn may_run_in(pid: u32) -> bool {
     caught & of_timers != 0 && caught & catch_all != catch_all
 }
 
-/// Returns whether one runs in a stopped process, which is left as it was.
+/// Returns whether a CPU-time interval timer is running in a frozen process, which is left unchanged.
 ///
 /// # Errors
-/// When the process dies.
+/// Fails if the process dies.
 pub fn probe(frozen: &mut Frozen, area: &HealingArea, waiter: &Waiter) -> Result<bool, CaptureError> {
     let pid = frozen.pid;
     let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"));
@@ -44,10 +44,10 @@ pub fn probe(frozen: &mut Frozen, area: &HealingArea, waiter: &Waiter) -> Result
     Ok(runs?)
 }
 
-/// Reads both timers by way of scratch memory.
+/// Returns whether either timer is running, reading them through scratch memory.
 pub(super) fn any_runs(remote: &mut Remote<'_>, memory: &File, scratch: u64) -> Result<bool, TraceError> {
     for which in [libc::ITIMER_VIRTUAL, libc::ITIMER_PROF] {
-        remote.must("reading a timer", libc::SYS_getitimer, [which as u64, scratch, 0, 0, 0, 0])?;
+        remote.must("reading an interval timer", libc::SYS_getitimer, [which as u64, scratch, 0, 0, 0, 0])?;
         let mut raw = [0; 32];
         memory.read_exact_at(&mut raw, scratch).map_err(|_| TraceError::Died(remote.tid()))?;
         if raw[16..] != [0; 16] {

@@ -1,4 +1,4 @@
-//! Processes whose memory is the very same, as `clone` with `CLONE_VM` makes it. Neither can move.
+//! Finds CLONE_VM siblings: distinct processes that share one address space. Neither of them can migrate.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -7,20 +7,21 @@ use super::sharers::pids;
 use crate::procfs;
 use crate::sys::kcmp;
 
-/// One among all processes.
+/// Searches all processes for a CLONE_VM sibling of `pid`.
 ///
 /// # Errors
-/// When they cannot be listed.
+/// Fails if the processes cannot be listed.
 pub(super) fn any(pid: u32) -> io::Result<Option<u32>> {
     Ok(lasting(pid, pids()?))
 }
 
-/// One among the children of a process, which is quick enough for one that stands still.
+/// Searches only the children of `pid`, which is fast enough to do while the process is frozen.
 pub(super) fn among_children(pid: u32) -> Option<u32> {
     lasting(pid, procfs::children(pid))
 }
 
-/// The child of a `vfork` is waited for: it may have been made just now, and lets its parent go on before it gives up the memory.
+/// Returns the first of `others` that keeps sharing the address space. It waits briefly to rule out a `vfork` child,
+/// which wakes its parent before it releases the memory.
 fn lasting(pid: u32, others: impl IntoIterator<Item = u32>) -> Option<u32> {
     let began = Instant::now();
     others.into_iter().filter(|other| *other != pid).find(|other| {
@@ -34,6 +35,6 @@ fn lasting(pid: u32, others: impl IntoIterator<Item = u32>) -> Option<u32> {
     })
 }
 
-/// Microseconds, where the child has a processor.
+/// Time allowed for a `vfork` child to release the memory. It needs microseconds if it has a CPU.
 const VFORK_ENDS_WITHIN: Duration = Duration::from_secs(1);
 const VFORK_LOOK: Duration = Duration::from_micros(100);

@@ -1,9 +1,8 @@
-//! Memory of a deputy that its body has taken along: moved out of the way at once, given back bit by bit.
+//! Frees a deputy's copy of migrated memory: it is moved aside at once and then unmapped gradually.
 //!
-//! The kernel takes 0.09 ms to free a mebibyte, and as long as the deputy does that it executes no call: the first call of
-//! a body with 256 MiB waited 23 ms for it (measured). To move the memory elsewhere takes 0.1 ms, since only page tables
-//! move. What lies there is nobody's: no child inherits it, and a return home unmaps it like everything that is not the
-//! program's.
+//! The kernel takes about 0.09 ms to free a mebibyte, and the deputy cannot execute forwarded calls during that time.
+//! Moving the memory takes only about 0.1 ms in total, since only page tables move. No child inherits the moved memory,
+//! and a return home unmaps it like everything else that does not belong to the program.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -17,13 +16,13 @@ use crate::sys::Errno;
 use crate::travel::image::Layout;
 use crate::travel::layout::free_range_beside;
 
-/// What is still to be given back, in one deputy.
+/// The memory of one deputy that still has to be freed.
 #[derive(Debug)]
 pub struct UnusedMemory {
     rest: Vec<Range<u64>>,
-    /// Where the next one goes, and the end of the room.
+    /// The remaining free address range to which memory can be moved.
     room: Range<u64>,
-    /// How much the kernel frees in a moment: little where pages are, much in a mere reservation.
+    /// Bytes to free per call. It adapts: small for populated memory, large for a mere reservation.
     part: u64,
 }
 
@@ -34,7 +33,8 @@ impl Default for UnusedMemory {
 }
 
 impl UnusedMemory {
-    /// With room for all private memory of the layout; without any if the address space is full.
+    /// Chooses an address range next to the reserved region that can hold all private memory of the layout. The range
+    /// is empty if the address space is full.
     pub(crate) fn beside(layout: &Layout, foothold: Foothold) -> UnusedMemory {
         let bytes = layout.vmas.iter().map(|vma| vma.end - vma.start).sum();
         let start = free_range_beside(layout, &foothold.range(), bytes);
@@ -43,7 +43,8 @@ impl UnusedMemory {
         UnusedMemory { room: room.unwrap_or(0..0), ..UnusedMemory::default() }
     }
 
-    /// Takes a range out of the deputy's way: one that cannot be moved is unmapped at once, a small one with the batch.
+    /// Moves a range aside to be freed later. A small range is unmapped with the batch instead, and one that cannot be
+    /// moved is unmapped immediately.
     pub(crate) fn take(
         &mut self,
         remote: &mut Remote<'_>,
@@ -69,22 +70,22 @@ impl UnusedMemory {
         Ok(())
     }
 
-    /// Whether everything was given back.
+    /// Returns whether all memory has been freed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// Whether something of this range is still in use.
+    /// Returns whether any memory that is not yet freed overlaps this range.
     #[must_use]
     pub fn overlap(&self, range: &Range<u64>) -> bool {
         self.rest.iter().any(|place| place.start < range.end && range.start < place.end)
     }
 
-    /// Gives memory back for so long, or until there is none; a little in any case.
+    /// Frees memory until `budget` is used up or none is left. At least one chunk is always freed.
     ///
     /// # Errors
-    /// When the deputy dies.
+    /// Fails if the deputy dies.
     pub fn free(&mut self, remote: &mut Remote<'_>, budget: Duration) -> Result<(), TraceError> {
         let began = Instant::now();
         loop {
@@ -103,7 +104,7 @@ impl UnusedMemory {
     }
 }
 
-/// Takes at most so many bytes off the end.
+/// Splits at most `bytes` bytes off the end of a range.
 fn cut(place: &mut Range<u64>, bytes: u64) -> Range<u64> {
     let start = place.start.max(place.end.saturating_sub(bytes));
     let part = start..place.end;
@@ -111,25 +112,25 @@ fn cut(place: &mut Range<u64>, bytes: u64) -> Range<u64> {
     part
 }
 
-/// A refusal leaves memory in use that is nobody's, which the return home or the end gives back.
+/// Unmaps a range. A failure only leaks the memory until the process comes home or exits.
 fn unmap(remote: &mut Remote<'_>, range: &Range<u64>) -> Result<(), TraceError> {
     let unmapped = remote.call(libc::SYS_munmap, [range.start, range.end - range.start, 0, 0, 0, 0])?;
     if let Err(Errno(errno)) = unmapped {
-        tracing::warn!(errno, ?range, "a deputy's memory was not given back");
+        tracing::warn!(errno, ?range, "cannot free a deputy's unused memory");
     }
     Ok(())
 }
 
-/// Less than this is given back in half a millisecond.
+/// Minimum size of a range that is moved aside. Smaller ones take at most half a millisecond to unmap.
 const MOVED_BYTES_MIN: u64 = 6 << 20;
 
-/// Given back at a time: 0.1 ms where pages are.
+/// Minimum chunk size, which takes 0.1 ms to free if it is populated.
 const PART_MIN: u64 = 1 << 20;
 
-/// And in a reservation: 6 ms, if there are pages in it after all.
+/// Maximum chunk size, meant for reservations. It takes 6 ms to free if it is populated after all.
 const PART_MAX: u64 = 64 << 20;
 
-/// A part that took less may be twice as large the next time.
+/// The chunk size doubles if freeing a chunk took less than this, and halves otherwise.
 const PART_TIME: Duration = Duration::from_micros(100);
 
 #[cfg(test)]
@@ -151,7 +152,7 @@ mod tests {
     #[test]
     fn there_is_room_for_everything_beside_the_foothold() {
         let layout = layout(&[0x40_0000..0x4040_0000, 0x7f00_0000_0000..0x7f20_0000_0000]);
-        let foothold = Foothold::find(&layout).expect("room");
+        let foothold = Foothold::find(&layout).expect("no space for the reserved region");
         let unused = UnusedMemory::beside(&layout, foothold);
         assert_eq!(unused.room.end - unused.room.start, 0x4000_0000 + 0x20_0000_0000);
         assert!(unused.room.start >= foothold.range().end || unused.room.end <= foothold.range().start);
@@ -160,7 +161,7 @@ mod tests {
     #[test]
     fn what_would_reach_into_the_stage_has_no_room() {
         let layout = layout(&[0x40_0000..0x50_0000, 0x10_0000_0000..0x300_0000_0000]);
-        let foothold = Foothold::find(&layout).expect("room");
+        let foothold = Foothold::find(&layout).expect("no space for the reserved region");
         assert!(UnusedMemory::beside(&layout, foothold).room.is_empty());
     }
 

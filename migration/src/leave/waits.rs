@@ -1,7 +1,7 @@
-//! What the threads of a program wait for, looked up before it is frozen, since a frozen thread does not tell it.
+//! Records the blocking calls of a program's threads before it is frozen, since a frozen thread no longer shows them.
 //!
-//! A call that goes on after an interruption has the number of `restart_syscall` from then on, whichever it was; and
-//! how long a thread has been waiting is known to nobody but the scheduler.
+//! A call that was restarted after an interruption has the number of `restart_syscall`, whichever call it was
+//! originally. And only the scheduler knows how long a thread has been waiting.
 
 use std::collections::HashMap;
 use std::fs;
@@ -16,25 +16,25 @@ use crate::procfs;
 use crate::sys::ptrace::{NO_CALL, RESTART_BLOCK, RESTART_WITHOUT_HANDLER, Registers};
 use crate::travel::image::Rest;
 
-/// By thread id.
+/// The blocking calls of a process's threads, by thread ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Waits(HashMap<u32, Wait>);
 
-/// What one thread waited for.
+/// The blocking call of one thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Wait {
-    /// The call that `restart_syscall` goes on with.
+    /// The number of the original call, if the thread is in `restart_syscall`.
     continues: Option<u64>,
-    /// Where it waited: its next instruction.
+    /// The thread's instruction pointer during the call.
     rip: u64,
-    /// When the call times out, at the latest.
+    /// Upper bound for the time at which the call times out.
     deadline: Option<Deadline>,
-    /// How often the thread had gone to sleep when that was measured.
+    /// The thread's sleep count when the deadline was measured.
     sleeps: Option<u64>,
 }
 
 impl Waits {
-    /// Looks at every thread of a process that runs.
+    /// Inspects every thread of a running process.
     #[must_use]
     pub fn of(pid: u32) -> Waits {
         let mut waits = HashMap::new();
@@ -46,13 +46,13 @@ impl Waits {
         Waits(waits)
     }
 
-    /// The number of the call that a thread at `rip` goes on with by `restart_syscall`.
+    /// Returns the number of the original call that a thread at `rip` is continuing with `restart_syscall`.
     #[must_use]
     pub fn continued(&self, tid: u32, rip: u64) -> Option<u64> {
         self.0.get(&tid).filter(|wait| wait.rip == rip)?.continues
     }
 
-    /// The deadline of the call in which a frozen thread was interrupted.
+    /// Returns the deadline of the call in which a frozen thread was interrupted.
     #[must_use]
     pub fn deadline(&self, tid: u32) -> Option<Deadline> {
         self.0.get(&tid)?.deadline
@@ -71,7 +71,7 @@ impl Waits {
             return task.set_registers(&plain);
         }
         if let Some(wait) = self.0.get_mut(&tid) {
-            // The stop is the only sleep since then.
+            // The thread has not run if the ptrace stop is its only sleep since the measurement.
             let has_not_run = || procfs::sleeps(pid, tid) == wait.sleeps.map(|sleeps| sleeps + 1);
             wait.deadline =
                 wait.deadline.filter(|it| is_waiting && it.nr == registers.orig_rax && has_not_run());
@@ -101,10 +101,10 @@ fn without_tag(registers: Registers, nr: u64) -> Registers {
     Registers { orig_rax: nr, ..registers }
 }
 
-/// Makes the registers say in a portable way that a call was interrupted: restart blocks (-516) are kept by the
-/// kernel per task and do not move. Returns what is left of the call's timeout.
+/// Rewrites the registers of an interrupted call into a form that is valid on another node, because restart blocks
+/// (-516) are per-task kernel state and do not migrate. Returns what is left of the call's timeout.
 ///
-/// `waits` is given for a program at home, whose thread becomes the deputy's and keeps its restart block.
+/// `waits` is given for a program at home, whose thread becomes a shadow thread and keeps its restart block.
 pub(super) fn settle_call(registers: &mut Registers, tid: u32, waits: Option<&Waits>) -> Rest {
     if registers.orig_rax == NO_CALL {
         return Rest::Whole;
@@ -117,13 +117,13 @@ pub(super) fn settle_call(registers: &mut Registers, tid: u32, waits: Option<&Wa
         }
     };
     match (registers.rax.cast_signed(), continued(registers.orig_rax)) {
-        // Nothing else says how much of its time is left.
+        // The remaining time cannot be determined, so let the call return early.
         (RESTART_BLOCK, Some(nr)) if rest::may_end(nr, &registers.arguments()) => {
             registers.rax = 0;
             registers.orig_rax = NO_CALL;
             Rest::Whole
         }
-        // At a guest no such call runs: the block is in home's thread, to which the body returns.
+        // Such calls never run at a guest: the restart block is in the thread at home, where the call is continued.
         (RESTART_BLOCK, Some(nr)) if rest::is_at_home(nr) && waits.is_none() => Rest::Whole,
         (RESTART_BLOCK, Some(nr)) => {
             // As with a restart block, a handler that runs first ends the call with EINTR.
@@ -131,14 +131,14 @@ pub(super) fn settle_call(registers: &mut Registers, tid: u32, waits: Option<&Wa
             registers.orig_rax = nr;
             if rest::is_at_home(nr) { Rest::AtHome } else { Rest::Whole }
         }
-        // What it was is not known any more; its interruption is what the program may be told.
+        // The original call is unknown, so the program can only be given EINTR.
         (RESTART_BLOCK, None) => {
             registers.rax = EINTR.cast_unsigned();
             registers.orig_rax = NO_CALL;
             Rest::Whole
         }
         (EINTR, _) if leaks_interruption(registers.orig_rax) => {
-            // If a handler runs first, the call ends with EINTR after all.
+            // Restart the call, unless a signal handler runs first; then it still fails with EINTR.
             registers.rax = RESTART_WITHOUT_HANDLER.cast_unsigned();
             counted(registers, tid, waits)
         }
@@ -146,7 +146,7 @@ pub(super) fn settle_call(registers: &mut Registers, tid: u32, waits: Option<&Wa
     }
 }
 
-/// What is left of a timeout of which only the waiting was seen.
+/// Returns the remaining timeout of a call whose progress is known only from the measured waiting time.
 fn counted(registers: &Registers, tid: u32, waits: Option<&Waits>) -> Rest {
     match waits.and_then(|waits| waits.deadline(tid)) {
         Some(deadline) if rest::uncounted(registers.orig_rax).is_some() => {
@@ -170,7 +170,7 @@ fn look(pid: u32, tid: u32) -> Option<Wait> {
     Some(Wait { continues: None, rip: call.rip, deadline: Some(deadline), sleeps })
 }
 
-/// A call in which a thread waits.
+/// A system call in which a thread is blocked.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Call {
     pub(crate) nr: u64,
@@ -180,7 +180,7 @@ pub(crate) struct Call {
 
 impl Call {
     pub(crate) fn of(pid: u32, tid: u32) -> Option<Call> {
-        // Of a thread that does not wait the file says "running".
+        // For a thread that is not blocked, the file contains "running".
         Call::parse(&fs::read_to_string(format!("/proc/{pid}/task/{tid}/syscall")).ok()?)
     }
 
@@ -196,14 +196,14 @@ impl Call {
         Some(Call { nr, args, rip })
     }
 
-    /// The call that it goes on with, for a thread that sleeps in this kernel function.
+    /// Infers the original call of a `restart_syscall` from the kernel function in which the thread sleeps.
     fn continued(&self, place: &str) -> Option<u64> {
         continued(place, self.args[0])
     }
 }
 
-/// How long a sleeping thread has been off its processor, by that processor's clock: never more than the truth, for the
-/// clock stands still while the host has the processor.
+/// Returns how long a sleeping thread has been off its CPU, by that CPU's scheduler clock. This is a lower bound,
+/// because the clock stops while a hypervisor has taken the CPU.
 fn waited_ns(pid: u32, tid: u32) -> Option<u64> {
     let since = exec_start_ns(&format!("/proc/{pid}/task/{tid}"))?;
     let stat = procfs::text(format!("/proc/{pid}/task/{tid}/stat")).ok()?;
@@ -212,7 +212,7 @@ fn waited_ns(pid: u32, tid: u32) -> Option<u64> {
     now.checked_sub(since)
 }
 
-/// When a task was last seen on a processor, in nanoseconds of that processor's scheduler clock.
+/// Returns when a task last ran, in nanoseconds of its CPU's scheduler clock.
 fn exec_start_ns(task: &str) -> Option<u64> {
     let text = procfs::text(format!("{task}/sched")).ok()?;
     let line = text.lines().find(|line| line.starts_with("se.exec_start"))?;
@@ -220,7 +220,7 @@ fn exec_start_ns(task: &str) -> Option<u64> {
     Some(millis.parse::<u64>().ok()? * 1_000_000 + rest.parse::<u64>().ok()?)
 }
 
-/// `processor` in proc(5)'s list for `stat`.
+/// Number of the `processor` field in `/proc/PID/stat`; see proc(5).
 const PROCESSOR_FIELD: usize = 39;
 
 const EINTR: i64 = -4;
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn a_sleeping_threads_line_is_taken_apart() {
         let line = "232 0x3 0x5652b7f4a040 0x3ff 0x7530 0x0 0x0 0x7fff7634e2f8 0x7f249e526ef3\n";
-        let call = Call::parse(line).expect("a call");
+        let call = Call::parse(line).expect("cannot parse the line");
         assert_eq!((call.nr, call.args[3], call.rip), (232, 0x7530, 0x7f24_9e52_6ef3));
         assert_eq!(Call::parse("running\n"), None);
     }
@@ -259,9 +259,9 @@ mod tests {
             std::thread::yield_now();
         }
         std::thread::sleep(std::time::Duration::from_millis(300));
-        let waited = waited_ns(pid, pid).expect("a time");
-        sleeper.kill().expect("an end");
-        sleeper.wait().expect("its end");
-        assert!((150_000_000..10_000_000_000).contains(&waited), "{waited} ns");
+        let waited = waited_ns(pid, pid).expect("cannot measure the waiting time");
+        sleeper.kill().expect("cannot kill the child");
+        sleeper.wait().expect("cannot reap the child");
+        assert!((150_000_000..10_000_000_000).contains(&waited), "implausible waiting time: {waited} ns");
     }
 }

@@ -1,4 +1,4 @@
-//! Tracking the writes of a program at home before it is frozen for good.
+//! Sets up write tracking in a program at home, for the pre-copy rounds before the final freeze.
 
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
@@ -12,12 +12,12 @@ use crate::process::tracee::{TraceError, Waiter};
 use crate::sys::{Errno, fds, kernel, pidfd, uffd};
 use crate::travel::reports::Reports;
 
-/// Opens a userfaultfd in a program that stands still for a moment; it tracks writes until it is closed, which leaves
-/// no trace in the program. `None` when the kernel or a filter of the program's own refuses: then its memory goes
-/// while it stands still.
+/// Opens a userfaultfd in a briefly frozen program. It tracks writes until it is closed, and leaves no trace in the
+/// program. Returns `None` if the kernel or the program's own seccomp filter refuses; all memory is then sent while the
+/// program is frozen.
 ///
 /// # Errors
-/// When the program dies.
+/// Fails if the program dies.
 pub fn writes(
     frozen: &mut Frozen,
     area: &HealingArea,
@@ -29,7 +29,7 @@ pub fn writes(
     let FrozenThread { task, signal } = frozen.threads.remove(0);
     let mut remote = Remote::healing(waiter, task, area)?;
     let opened = if kernel::tracks_writes() {
-        // Of user mode only, which everybody may have: writes by the kernel are tracked all the same (measured).
+        // A user-mode-only userfaultfd needs no privileges, and still tracks writes by the kernel.
         let flags = libc::O_CLOEXEC | libc::O_NONBLOCK | uffd::USER_MODE_ONLY;
         open(&mut remote, frozen.pid, libc::SYS_userfaultfd, [flags as u64, 0, 0, 0, 0, 0])?
     } else {
@@ -40,7 +40,7 @@ pub fn writes(
     Ok(enabled.and_then(|fd| Reports::of(fd).ok()))
 }
 
-/// Makes a call that returns a descriptor, and takes that out of the program.
+/// Injects a call that returns a descriptor, and moves that descriptor from the program into this process.
 fn open(remote: &mut Remote<'_>, pid: u32, nr: i64, args: [u64; 6]) -> Result<Option<OwnedFd>, TraceError> {
     let Ok(number) = remote.call(nr, args)? else { return Ok(None) };
     let fetched = take(pid, number);
@@ -52,8 +52,9 @@ fn take(pid: u32, number: u64) -> Result<OwnedFd, Errno> {
     pidfd::get_fd(pidfd::open(pid)?.as_fd(), RawFd::try_from(number).unwrap_or(-1))
 }
 
-/// Where writes are reported, those by the kernel must be, too, or a `read` into the program's memory fails. Only root may
-/// ask for that, by a device whose descriptor the program is lent for the moment (Linux 6.1).
+/// Opens the userfaultfd through `/dev/userfaultfd` (Linux 6.1), whose descriptor is passed to the program temporarily.
+/// Where writes are reported as faults, kernel-mode faults must be handled too, or a `read` into the program's memory
+/// would fail; and only root may request that.
 fn open_by_device(remote: &mut Remote<'_>, pid: u32) -> Result<Option<OwnedFd>, TraceError> {
     let Ok(device) = File::options().read(true).write(true).open(DEVICE) else { return Ok(None) };
     let Ok(memory) = File::options().read(true).write(true).open(format!("/proc/{pid}/mem")) else {
@@ -74,7 +75,7 @@ fn open_by_device(remote: &mut Remote<'_>, pid: u32) -> Result<Option<OwnedFd>, 
     Ok(opened)
 }
 
-/// Gives the program a duplicate of a descriptor, by a pair of sockets of its own. Returns its number there.
+/// Passes a descriptor to the program over a socket pair created in it. Returns the descriptor's number in the program.
 fn lend(
     remote: &mut Remote<'_>,
     pid: u32,
@@ -90,7 +91,7 @@ fn lend(
     let [ours, theirs] = [&numbers[..4], &numbers[4..]]
         .map(|number| u64::from(u32::from_le_bytes(number.try_into().unwrap_or_default())));
     let sent = take(pid, ours).and_then(|socket| fds::send(socket.as_fd(), &[0], Some(lent.as_fd())));
-    // One byte, and room for one descriptor behind it.
+    // A `struct msghdr` for one data byte and one passed descriptor.
     let message = [0, 0, at + IOVEC, 1, at + CONTROL, CONTROL_BYTES, 0];
     let vector = [at + DATA, 1];
     let words = |words: &[u64]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
@@ -105,7 +106,7 @@ fn lend(
         let read = memory
             .read_exact_at(&mut length, at + CONTROL_LENGTH)
             .and_then(|()| memory.read_exact_at(&mut raw, at + CONTROL + CONTROL_HEADER));
-        // A program that may have no more descriptors gets the byte alone.
+        // A program at its descriptor limit receives only the data byte.
         let is_there = got.is_ok() && read.is_ok() && u64::from_le_bytes(length) > CONTROL_HEADER;
         number = is_there.then(|| u64::from(u32::from_le_bytes(raw)));
     }
@@ -119,11 +120,11 @@ const DEVICE: &str = "/dev/userfaultfd";
 /// `USERFAULTFD_IOC_NEW`.
 const NEW: u64 = 0xaa00;
 
-// In the scratch page, the last four behind the `struct msghdr` of 56 bytes.
+// Offsets in the scratch page: `msg_controllen` within the 56-byte `struct msghdr`, and the buffers that follow it.
 const CONTROL_LENGTH: u64 = 40;
 const IOVEC: u64 = 64;
 const DATA: u64 = 80;
 const CONTROL: u64 = 96;
-/// `CMSG_SPACE` of one descriptor, which stands behind a header.
+/// `CMSG_SPACE` for one descriptor, and the size of the `cmsghdr` that precedes it.
 const CONTROL_BYTES: u64 = 24;
 const CONTROL_HEADER: u64 = 16;

@@ -1,6 +1,6 @@
-//! Many injected calls for the price of one: a loop in the foothold makes them one after the other.
+//! Batches of injected system calls, executed by a loop in the reserved region with a single ptrace stop.
 //!
-//! Each stop of a traced thread costs two changes of context, many times what `mmap` or `rt_sigaction` takes.
+//! Each stop of a traced thread costs two context switches, which is many times the cost of `mmap` or `rt_sigaction`.
 
 use std::fs::File;
 use std::io;
@@ -10,20 +10,20 @@ use crate::process::remote::{Remote, outcome};
 use crate::process::tracee::TraceError;
 use crate::sys::Errno;
 
-/// Calls whose arguments do not depend on each other's results.
+/// A list of calls to inject, whose arguments do not depend on each other's results.
 #[derive(Debug, Default)]
 pub(crate) struct Batch(Vec<Call>);
 
 #[derive(Debug)]
 struct Call {
-    /// What it is for, if it must succeed.
+    /// Description for the error message if the call must succeed; `None` if it may fail.
     what: Option<&'static str>,
     nr: i64,
     args: [u64; 6],
 }
 
 impl Batch {
-    /// Adds a call that must succeed. Those behind it are made even if it does not.
+    /// Adds a call that must succeed. Later calls are executed even if it fails.
     pub(crate) fn must(&mut self, what: &'static str, nr: i64, args: [u64; 6]) {
         self.0.push(Call { what: Some(what), nr, args });
     }
@@ -33,13 +33,13 @@ impl Batch {
         self.0.push(Call { what: None, nr, args });
     }
 
-    /// Makes the calls in a thread that lands in a foothold. For more than a few, no code of the program may be running in that
-    /// memory.
+    /// Executes the calls in a thread whose call site is in the reserved region. For all but the smallest batches, no
+    /// program code may be running in that address space.
     pub(crate) fn run(self, remote: &mut Remote<'_>) -> Result<(), TraceError> {
         self.run_with(remote, |_| ())
     }
 
-    /// The same, and tells of each call in its order whether it has succeeded.
+    /// Like [`Batch::run`], but also reports to `on_result`, in order, whether each call succeeded.
     pub(crate) fn run_with(
         self,
         remote: &mut Remote<'_>,
@@ -66,7 +66,7 @@ fn in_a_loop(remote: &mut Remote<'_>, calls: &[Call]) -> Result<Vec<Result<u64, 
         io::ErrorKind::NotFound | io::ErrorKind::WriteZero | io::ErrorKind::UnexpectedEof => {
             TraceError::Died(tid)
         }
-        _ => TraceError::Kernel { what: "passing a batch of calls", tid, errno: error.into() },
+        _ => TraceError::Kernel { what: "transferring a batch of injected calls", tid, errno: error.into() },
     };
     let memory = File::options().read(true).write(true).open(format!("/proc/{tid}/mem")).map_err(failed)?;
     let words = calls.iter().flat_map(|call| [call.nr.cast_unsigned()].into_iter().chain(call.args));
@@ -80,7 +80,7 @@ fn in_a_loop(remote: &mut Remote<'_>, calls: &[Call]) -> Result<Vec<Result<u64, 
     Ok(results.map(|word| outcome(i64::from_le_bytes(*word))).collect())
 }
 
-/// Goes through the records from `rbx` to `rbp`, and replaces the number in each by the result.
+/// Machine code that executes the call records from `rbx` to `rbp` and replaces each call number with the result.
 #[rustfmt::skip]
 const LOOP: [u8; 43] = [
     0x48, 0x8b, 0x03,       // mov rax, [rbx]
@@ -95,19 +95,19 @@ const LOOP: [u8; 43] = [
     0x48, 0x83, 0xc3, 56,   // add rbx, 56
     0x48, 0x39, 0xeb,       // cmp rbx, rbp
     0x72, 0xd7,             // jb the first instruction
-    0xeb, 0xc7,             // jmp the int3 of the landing
+    0xeb, 0xc7,             // jmp to the int3 of the call site
 ];
 
-/// From the start of the foothold: in its code page, and behind the first page of its scratch area, which stays free for what
-/// the arguments point to.
+/// Offsets from the start of the reserved region. The loop is in the code page. The records follow the first scratch
+/// page, which stays free for data that the arguments point to.
 const LOOP_AT: u64 = 16;
 const RECORDS_AT: u64 = 0x2000;
 
-/// The number and six arguments.
+/// Words per record: the call number and six arguments.
 const RECORD_WORDS: usize = 7;
 
-/// Fewer are made as fast one by one.
+/// Minimum batch size for the loop; fewer calls are just as fast one by one.
 const CALLS_MIN: usize = 3;
 
-/// Seven pages of records.
+/// Maximum calls per run of the loop; their records fill seven pages.
 const CALLS_MAX: usize = 512;

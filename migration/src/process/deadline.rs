@@ -1,8 +1,9 @@
-//! The instant at which a waiting call times out.
+//! The deadline at which a blocking system call times out.
 //!
-//! A migration interrupts every waiting call, and the kernel starts many timeouts again when the call is made again. Neither
-//! arguments nor socket options may be changed, since the program would see that. So the call is made as it was, and home ends it
-//! at its original deadline with the result of a timeout. Failing to do so only makes the call end late.
+//! A migration interrupts every blocking call, and for many calls the kernel starts the timeout afresh on restart.
+//! Neither arguments nor socket options may be changed, since the program would see that. So the call is restarted
+//! unchanged, and home interrupts it at its original deadline and makes it return as timed out. If that fails, the call
+//! only times out late.
 
 use std::fs::{self, File};
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,9 +20,9 @@ use crate::sys::{clock, pidfd};
 /// The timeout of one call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deadline {
-    /// The number of the call.
+    /// The system call number.
     pub nr: u64,
-    /// When it times out, in milliseconds of home's `CLOCK_MONOTONIC`.
+    /// Expiry time in milliseconds of home's `CLOCK_MONOTONIC`.
     pub at_ms: u64,
     /// The length of the timeout in milliseconds.
     pub timeout_ms: u64,
@@ -30,7 +31,8 @@ pub struct Deadline {
 }
 
 impl Deadline {
-    /// The deadline of a call of this process, if it has a timeout. `waited` returns a lower bound of the time waited so far.
+    /// Computes the deadline of a call of process `pid`, if it has a timeout. `waited` returns a lower bound of the
+    /// time waited so far.
     #[must_use]
     pub fn of(
         pid: u32,
@@ -44,20 +46,21 @@ impl Deadline {
         Some(Deadline { nr, at_ms: now_ms() + 1 + timeout_ms.saturating_sub(waited_ms), timeout_ms, result })
     }
 
-    /// The time until the deadline; zero once it has passed.
+    /// Returns the time until the deadline, or zero once it has passed.
     #[must_use]
     pub fn left(&self) -> Duration {
         Duration::from_millis(self.at_ms.saturating_sub(now_ms()))
     }
 
-    /// The call's number with the deadline in the upper half, which the kernel ignores (since Linux 5.14) and keeps for as long as
-    /// it restarts the call. The result overwrites it, so it tells this call from every later one.
+    /// Returns the call number tagged with the deadline in its upper 32 bits. The kernel ignores those bits (since
+    /// Linux 5.14) and preserves them across restarts. The result overwrites the tag, so it distinguishes this call
+    /// from all later ones.
     #[must_use]
     pub fn tag(&self) -> u64 {
         self.at_ms << 32 | self.nr
     }
 
-    /// The deadline of a stopped thread's call, if its number is a [`Deadline::tag`].
+    /// Recovers the deadline of a stopped thread's call, if its number is a [`Deadline::tag`].
     #[must_use]
     pub fn from_tag(pid: u32, registers: &Registers) -> Option<Deadline> {
         let nr = untagged(registers)?;
@@ -67,13 +70,13 @@ impl Deadline {
     }
 }
 
-/// The number of a stopped thread's call, if it is a [`Deadline::tag`].
+/// Returns the plain number of a stopped thread's call, if that number is a [`Deadline::tag`].
 #[must_use]
 pub fn untagged(registers: &Registers) -> Option<u64> {
     (registers.orig_rax != NO_CALL && registers.orig_rax > LOW).then_some(registers.orig_rax & LOW)
 }
 
-/// Whether a raw result says that a call was interrupted before it had done anything.
+/// Returns whether a raw result means that the call was interrupted before it had any effect.
 #[must_use]
 pub fn is_interruption(result: i64) -> bool {
     result == -i64::from(libc::EINTR) || (RESTART_BLOCK..=RESTART_IF_WANTED).contains(&result)
@@ -101,7 +104,7 @@ fn of_descriptor(pid: u32, fd: u64, direction: sockopt::Timeout) -> Option<(Dura
     if name.starts_with("socket:") {
         return Some((socket_timeout(duplicate()?, direction).ok()??, -i64::from(libc::EAGAIN)));
     }
-    // A master would report the settings of its slave.
+    // Exclude a pty master, which would report the settings of its slave.
     let is_terminal =
         (name.starts_with("/dev/pts/") || name.starts_with("/dev/tty")) && !name.ends_with("ptmx");
     if !is_terminal || direction != sockopt::Timeout::Recv {
@@ -119,5 +122,5 @@ fn now_ms() -> u64 {
 
 const LOW: u64 = 0xffff_ffff;
 
-/// Half of what a tag can hold: 24 days.
+/// Longest supported timeout: 24 days, half of what a tag can represent.
 const TIMEOUT_MS_MAX: u64 = LOW / 2;

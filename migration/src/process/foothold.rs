@@ -1,10 +1,11 @@
-//! The address range that homing keeps for itself in every process of a family, the same at every node.
+//! The reserved region: an address range that homing uses in every process of a family, the same on every node.
 //!
 //! ```text
 //! base            +0x1000           +0x10000         + n * SLOT_BYTES
 //! code (r-x)      scratch (rw-)     slot 0 (rw-)     slot n ...
 //! ```
-//! A body has code and scratch, and behind them what its node's kernel needs; a deputy has code and, per shadow thread, one slot for the buffers of its calls.
+//! A body has the code page and the scratch area, followed by the guest kernel's vDSO if needed. A deputy has the code
+//! page and one slot per shadow thread for the buffers of its calls.
 
 use std::ops::Range;
 
@@ -13,14 +14,14 @@ use serde::{Deserialize, Serialize};
 use crate::travel::image::{Layout, NoMemory, check_range};
 use crate::travel::layout;
 
-/// Where the range lies.
+/// The location of the reserved region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Told")]
+#[serde(try_from = "UncheckedRegion")]
 pub struct Foothold {
     base: u64,
 }
 
-/// A foothold as a peer tells it.
+/// A reserved region as received from a peer, before its address is validated.
 #[derive(Deserialize)]
 struct Told {
     base: u64,
@@ -35,36 +36,37 @@ impl TryFrom<Told> for Foothold {
 }
 
 impl Foothold {
-    /// Finds room beside the mappings of a process; `None` when its address space is full.
+    /// Finds free addresses between the mappings of a process. Returns `None` if its address space is full.
     #[must_use]
     pub fn find(layout: &Layout) -> Option<Foothold> {
         layout::free_range(layout, RANGE_BYTES).map(|base| Foothold { base })
     }
 
-    /// The page with [`crate::process::landing::TRAP_CODE`].
+    /// Returns the address of the page that contains [`crate::process::landing::TRAP_CODE`].
     #[must_use]
     pub fn code(self) -> u64 {
         self.base
     }
 
-    /// Memory for the arguments of injected calls.
+    /// Returns the address of the scratch area for the arguments of injected calls.
     #[must_use]
     pub fn scratch(self) -> u64 {
         self.base + PAGE
     }
 
-    /// The buffer area of one shadow thread.
+    /// Returns the address of one shadow thread's call buffer.
     #[must_use]
     pub fn slot(self, index: u32) -> u64 {
         self.base + SLOTS_AT + u64::from(index) * SLOT_BYTES
     }
 
-    /// Where a body has its node's own vdso, if home's is another one: a body has no slots.
+    /// Returns where a body keeps the guest's own vDSO if it differs from home's. This reuses the slots, which a body
+    /// does not need.
     pub(crate) fn kernels(self) -> u64 {
         self.slot(0)
     }
 
-    /// All of it.
+    /// Returns the address range of the whole region.
     #[must_use]
     pub fn range(self) -> Range<u64> {
         self.base..self.base + RANGE_BYTES
@@ -77,7 +79,7 @@ pub const SCRATCH_BYTES: u64 = SLOTS_AT - PAGE;
 /// Size of one slot: 256 KiB of payload, 128 KiB for everything else.
 pub const SLOT_BYTES: u64 = 384 * 1024;
 
-/// Threads of one process that can be in forwarded calls at the same time.
+/// Maximum number of threads of one process that can be in forwarded calls at the same time.
 pub const SLOTS_MAX: u32 = 4096;
 
 const PAGE: u64 = 4096;

@@ -1,10 +1,10 @@
-//! Where injected system calls are executed inside a foreign process.
+//! The code sites at which injected system calls execute inside a traced process.
 //!
-//! Before commit the code must heal itself: when the warden is killed, the kernel lets the thread run on from wherever
-//! it stands. So behind the `syscall` instruction stand instructions that put back the signal mask and every register
-//! and jump to where the program was. They are written into the unused rest of a page of program text, because that is
-//! the one place which exists before the first call was injected. After commit the program at home is a deputy that
-//! cannot live alone anyway, and one `int3` is enough.
+//! Until the migration commits, the thread must be able to recover by itself: if the warden is killed, the kernel lets
+//! the thread continue from wherever it is. The `syscall` instruction is therefore followed by recovery code that
+//! restores the signal mask and all registers and jumps back into the program. This code is written into the unused end
+//! of a page of program text, the only executable memory available before the first call is injected. After the commit
+//! the process at home is a deputy, which cannot run by itself anyway, so a single `int3` is enough.
 
 mod needed;
 
@@ -23,50 +23,50 @@ use crate::sys::ptrace::{NO_CALL, RESTART_WITHOUT_HANDLER, Registers};
 use crate::travel::pages::{PAGE, PAGE_BYTES};
 use crate::vdso;
 
-/// A place with a `syscall` instruction that an injected call returns from in a controlled way.
+/// The address of a `syscall` instruction for injected calls, and how control returns to the tracer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Landing {
-    /// `syscall` at this address, left by stopping at the call's exit: for self-healing code, or for text that must
-    /// not be changed.
+    /// A `syscall` at this address; the tracer stops the thread at syscall exit. Used for the recovery area, and for
+    /// program text that must not be changed.
     Stepped(u64),
     /// `syscall; int3` at this address.
     Trap(u64),
 }
 
-/// `syscall; int3`: what stands at a [`Landing::Trap`].
+/// Machine code for `syscall; int3`, the content of a [`CallSite::Trap`].
 pub const TRAP_CODE: [u8; 3] = [0x0f, 0x05, 0xcc];
 
-/// How far behind its start a finished call stands.
+/// Offset of `rip` from the start of the trap code after a call has finished.
 pub const TRAP_BYTES: u64 = TRAP_CODE.len() as u64;
 
-/// The self-healing area in one process.
+/// The area of a process that holds the `syscall` instruction and the recovery code.
 ///
-/// Writing it makes its page a private copy, which stays until a move drops it: a program cannot be made to take the
-/// file's own page again without code in some other page. So an area that a move left behind, also one whose warden was
-/// killed, is used again, unless a thread may still be on its way through it.
+/// Writing the area turns its page into a private copy, which remains until a migration discards it, because restoring
+/// the file's own page would need code in another page. An area left by an earlier migration attempt, even one whose
+/// warden was killed, is therefore reused, unless a thread may still be executing it.
 #[derive(Debug)]
 pub struct HealingArea {
     memory: File,
     addr: u64,
-    /// Pages of former areas.
+    /// Pages of earlier recovery areas.
     former: Vec<u64>,
 }
 
 impl HealingArea {
-    /// Finds room for the area: the rest of a text page behind the last instruction, where the file has zeros. A page
-    /// that a former move has copied comes first. The vdso has such a rest too, and comes last: a static program may
-    /// have no other.
+    /// Finds space for the area: the end of a text page after the last instruction, where the file has zeros. A page
+    /// already copied by an earlier migration is preferred. The vDSO is the last resort, since a static program may
+    /// have no other such page.
     ///
     /// # Errors
-    /// `NotFound` when no mapping has such a page; else what reading the process gave.
+    /// `NotFound` if no mapping has such a page; otherwise the error from reading the process.
     pub fn find(pid: u32) -> io::Result<HealingArea> {
         HealingArea::find_among(pid, Ok)
     }
 
-    /// As [`HealingArea::find`], among the areas that no thread of a frozen process may still need.
+    /// Like [`RecoveryArea::find`], but skips areas that a thread of the frozen process may still need.
     ///
     /// # Errors
-    /// `NotFound` when no mapping has such a page; else what reading the process gave.
+    /// `NotFound` if no mapping has such a page; otherwise the error from reading the process.
     pub fn find_unused(frozen: &Frozen) -> io::Result<HealingArea> {
         let memory = File::open(format!("/proc/{}/mem", frozen.pid))?;
         let maps = procfs::maps(frozen.pid)?;
@@ -92,54 +92,54 @@ impl HealingArea {
                 Ok(State::Erased) => former.push(area),
                 Ok(State::Armed) => armed.push(area),
                 Ok(State::Fresh) if fresh.is_none() => fresh = Some(area),
-                // A page that holds something else, or cannot be read.
+                // The page holds something else or cannot be read.
                 Ok(_) | Err(_) => {}
             }
         }
         former.extend(unused(armed)?);
         let pages = former.iter().map(HealingArea::page).collect();
         let best = former.into_iter().next().or(fresh);
-        let none = || io::Error::new(io::ErrorKind::NotFound, "no text page with room for 512 bytes");
+        let none = || io::Error::new(io::ErrorKind::NotFound, "no executable page of the program has 512 unused bytes for homing's recovery code");
         Ok(HealingArea { former: pages, ..best.ok_or_else(none)? })
     }
 
-    /// Where calls are executed.
+    /// Returns the call site in this area.
     #[must_use]
     pub fn landing(&self) -> Landing {
         Landing::Stepped(self.addr)
     }
 
-    /// The page that holds it: of no interest to whoever reads the program's memory.
+    /// Returns the address of the page that contains the area. That page need not be migrated.
     #[must_use]
     pub fn page(&self) -> u64 {
         self.addr & !(PAGE - 1)
     }
 
-    /// The pages with nothing in them but what the files have and what was left of homing's code: that of this area and
-    /// those of former ones. Nobody has to carry them along.
+    /// Returns the pages of this area and of earlier ones. They differ from their files only by homing's code, so they
+    /// need not be migrated.
     pub fn pages(&self) -> impl Iterator<Item = u64> {
         let own = self.page();
         std::iter::once(own).chain(self.former.iter().copied().filter(move |page| *page != own))
     }
 
-    /// Where the restoring code starts: a thread that is resumed there goes on as `arm` was told.
+    /// Returns the address of the recovery code. A thread that resumes there continues with the state passed to `arm`.
     #[must_use]
     pub fn heal_at(&self) -> u64 {
         self.addr + SYSCALL.len() as u64
     }
 
-    /// Writes the area so that it restores exactly this thread.
+    /// Writes the recovery code that restores these registers and this signal mask.
     ///
     /// # Errors
-    /// When the process is gone.
+    /// Fails if the process has exited.
     pub fn arm(&self, registers: &Registers, mask: u64) -> io::Result<()> {
         self.memory.write_all_at(&healing_code(&as_resumed(registers), mask), self.addr)
     }
 
-    /// Puts back what stands there in the file.
+    /// Zeroes the area, which restores the file's content.
     ///
     /// # Errors
-    /// When the process is gone.
+    /// Fails if the process has exited.
     pub fn erase(&self) -> io::Result<()> {
         self.memory.write_all_at(&[0; AREA_LENGTH], self.addr)
     }
@@ -174,16 +174,16 @@ impl HealingArea {
     }
 }
 
-/// What is at the end of a text page.
+/// The content of the end of a text page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Zeros, in the file's own page.
+    /// Zeros, and the page is still the file's own.
     Fresh,
-    /// A private copy with the content of the file: a former area that was erased.
+    /// A private copy with the file's content: an earlier area that was erased.
     Erased,
-    /// A private copy that differs from the file by nothing but our code: the warden was killed.
+    /// A private copy that differs from the file only by recovery code, left by a warden that was killed.
     Armed,
-    /// Something else.
+    /// Any other content, which must not be overwritten.
     Foreign,
 }
 
@@ -197,7 +197,7 @@ fn is_private_copy(pagemap: &File, page: u64) -> io::Result<bool> {
     Ok(!pagemap::scan(pagemap, page, page + PAGE, private)?.is_empty())
 }
 
-/// Fills the buffer; what lies behind the file's end stays zero, as it is in memory.
+/// Reads until the buffer is full or the file ends. The rest stays zero, as it would in a mapping.
 fn read_up_to_its_end(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
     let mut done = 0;
     while done < buffer.len() {
@@ -209,7 +209,7 @@ fn read_up_to_its_end(file: &File, buffer: &mut [u8], offset: u64) -> io::Result
     Ok(())
 }
 
-/// The registers with which plain user code does what the kernel would do when it restarts an interrupted call.
+/// Returns the registers that restart an interrupted call from user mode, as the kernel itself would.
 fn as_resumed(registers: &Registers) -> Registers {
     let mut resumed = *registers;
     if registers.orig_rax == NO_CALL {
@@ -227,7 +227,8 @@ fn as_resumed(registers: &Registers) -> Registers {
     resumed
 }
 
-/// The registers with which a call that ended early only because of a stop goes on, except if a handler runs first.
+/// Turns an EINTR that only the ptrace stop caused into a restart. The call still fails with EINTR if a signal handler
+/// runs first.
 #[must_use]
 pub fn without_leak(registers: Registers) -> Registers {
     if registers.rax.cast_signed() == INTERRUPTED && leaks_interruption(registers.orig_rax) {
@@ -236,10 +237,10 @@ pub fn without_leak(registers: Registers) -> Registers {
     registers
 }
 
-/// `syscall`, the restoring code and its data, position-independent.
+/// Generates the position-independent content of the area: `syscall`, the recovery code and its data.
 fn healing_code(registers: &Registers, mask: u64) -> Vec<u8> {
     let r = registers;
-    // In the order of the hardware's register numbers; rsp comes last, by itself.
+    // Pairs of hardware register number and value. rsp is restored separately, last.
     let general: [(u8, u64); 15] = [
         (0, r.rax),
         (1, r.rcx),
@@ -282,14 +283,14 @@ fn healing_code(registers: &Registers, mask: u64) -> Vec<u8> {
     code
 }
 
-/// Appends an instruction whose last four bytes are the distance from its end to `target`.
+/// Appends an instruction with a rip-relative 32-bit displacement to `target`.
 fn relative(code: &mut Vec<u8>, opcode: &[u8], target: usize) {
     code.extend_from_slice(opcode);
     let distance = i32::try_from(target).unwrap_or(0) - i32::try_from(code.len() + 4).unwrap_or(0);
     code.extend_from_slice(&distance.to_le_bytes());
 }
 
-/// The instruction.
+/// Machine code of the `syscall` instruction.
 pub(crate) const SYSCALL: [u8; 2] = [0x0f, 0x05];
 const INTERRUPTED: i64 = -(libc::EINTR as i64);
 const AREA_BYTES: u64 = AREA_LENGTH as u64;

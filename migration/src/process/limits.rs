@@ -1,4 +1,4 @@
-//! The limits on a program's memory (setrlimit(2)), which hold wherever it computes.
+//! A program's memory resource limits (setrlimit(2)), which apply on whichever node it runs.
 
 use std::io;
 
@@ -7,18 +7,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::procfs;
 
-/// Those that count what a process has mapped, locked or put on its stack. The others are home's alone.
+/// The limits on address space, data, stack and locked memory. All other limits apply only at home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits([Limit; 4]);
 
-/// Soft and hard, in bytes; none is no limit.
+/// A soft and a hard limit in bytes; `None` means unlimited.
 pub type Limit = (Option<u64>, Option<u64>);
 
 impl Limits {
-    /// Of a process at home.
+    /// Reads the limits of a process at home. With `CAP_IPC_LOCK`, locked memory counts as unlimited.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the process has exited.
     pub fn of(pid: u32) -> io::Result<Limits> {
         let Limits(mut limits) = Limits::listed(pid)?;
         let capabilities = procfs::status_value(&pid.to_string(), "CapEff")?;
@@ -38,18 +38,18 @@ impl Limits {
         Ok(Limits(RESOURCES.map(limit)))
     }
 
-    /// The program has set one of them.
+    /// Records a limit that the program has set. Resources other than these four are ignored.
     pub fn set(&mut self, resource: u64, limit: Limit) {
         if let Some(at) = RESOURCES.iter().position(|(known, _)| *known as u64 == resource) {
             self.0[at] = limit;
         }
     }
 
-    /// Has the soft ones hold for a process of this machine, as far as the hard ones can be raised: to be asked about and to be
-    /// changed, they are home's.
+    /// Applies the soft limits to a local process, raising its hard limits if necessary and permitted. Calls that read
+    /// or change limits are still answered by home.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the process has exited.
     pub fn impose(&self, pid: u32) -> io::Result<()> {
         let present = Limits::listed(pid)?;
         let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
@@ -65,10 +65,10 @@ impl Limits {
         Ok(())
     }
 
-    /// Whether a process of this machine may lock so many more bytes, or as much as these say.
+    /// Returns whether a local process may lock `more` additional bytes, or already has the same lock limit as at home.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the process has exited.
     pub fn may_lock(&self, pid: u32, more: u64) -> io::Result<bool> {
         let here = Limits::listed(pid)?.0[LOCKED].0;
         let locked = procfs::status_value(&pid.to_string(), "VmLck")?;
@@ -77,7 +77,7 @@ impl Limits {
     }
 }
 
-/// With their lines in `/proc/PID/limits`.
+/// The resources, with the labels of their lines in `/proc/PID/limits`.
 const RESOURCES: [(Resource, &str); 4] = [
     (Resource::As, "Max address space"),
     (Resource::Data, "Max data size"),
@@ -108,21 +108,21 @@ mod tests {
         let mut other = start("read word");
         let wanted = |limits: &Limits| limits.0[0].0 == Some(1_024_000_000) && limits.0[2].0 == Some(1 << 20);
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-        let mut limits = Limits::of(limited.id()).expect("its limits");
+        let mut limits = Limits::of(limited.id()).expect("cannot read the child's limits");
         while !wanted(&limits) {
             assert!(std::time::Instant::now() < deadline, "{limits:?}");
-            limits = Limits::of(limited.id()).expect("its limits");
+            limits = Limits::of(limited.id()).expect("cannot read the child's limits");
         }
         limits.set(libc::RLIMIT_DATA.into(), (Some(1 << 30), None));
         limits.set(libc::RLIMIT_NOFILE.into(), (Some(1), None));
-        limits.impose(other.id()).expect("a child of ours");
-        let imposed = Limits::of(other.id()).expect("its limits");
+        limits.impose(other.id()).expect("cannot set the child's limits");
+        let imposed = Limits::of(other.id()).expect("cannot read the child's limits");
         let soft = |limits: Limits| limits.0.map(|(soft, _)| soft);
         assert_eq!(soft(imposed)[..3], soft(limits)[..3]);
-        assert!(limits.may_lock(other.id(), 4096).expect("its limits"));
+        assert!(limits.may_lock(other.id(), 4096).expect("cannot read the child's limits"));
         for child in [&mut limited, &mut other] {
             drop(child.stdin.take());
-            child.wait().expect("its end");
+            child.wait().expect("cannot reap the child");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! A foreign process in our hands: its threads stopped and changed, system calls made in it, and what homing puts there.
+//! Control of a traced process: stopping and modifying its threads, injecting system calls, and the memory that homing
+//! maps into it.
 
 pub(crate) mod batch;
 pub mod deadline;

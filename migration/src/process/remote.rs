@@ -1,4 +1,4 @@
-//! One thread of a foreign process lent to us: system calls injected into it, everything put back at the end.
+//! Injects system calls into one thread of a traced process, and restores the thread afterwards.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -12,38 +12,38 @@ use crate::sys::ptrace::{EXIT_KILL, NO_CALL, OPTIONS, Registers, Resume, SUSPEND
 use crate::sys::signal::{self, bit};
 use crate::sys::wait::Event;
 
-/// A stopped thread in which calls can be executed.
+/// A stopped thread into which system calls can be injected.
 ///
-/// Signals stay queued meanwhile (its mask is full), but for SIGSTOP, which no mask holds back, and SIGTRAP, by which a
-/// call ends: they are sent again when the thread is given back. Whoever waits for the stop of a process would else wait for good. Only calls that return
-/// at once may be made: the tracing thread waits for them. Dropping it without [`Remote::leave`] is for threads that
-/// will never run their own code again.
+/// All signals are blocked and stay queued in the meantime, except SIGSTOP, which cannot be blocked, and SIGTRAP, which
+/// ends a call. Those two are resent when the thread is released; otherwise a process that waits for the stop would
+/// hang. Only non-blocking calls may be injected, because the tracing thread waits for them. Drop this without
+/// [`Remote::restore`] only if the thread will never run its own code again.
 #[derive(Debug)]
 pub struct Remote<'w> {
     waiter: &'w Waiter,
     task: Option<Stopped>,
     landing: Landing,
-    /// Where the thread heals itself, if it can.
+    /// Address of the recovery code that restores the thread if the tracer dies, if there is any.
     heal_at: Option<u64>,
-    /// Its filter is out of force until it is given back.
+    /// Whether the thread's seccomp filter is suspended until it is released.
     unfiltered: bool,
     registers: Registers,
     mask: u64,
-    /// Signals that came meanwhile although they were not wanted, bit n-1 for signal n.
+    /// Signals that were intercepted during injection and must be resent; bit n-1 stands for signal n.
     owed: Cell<u64>,
 }
 
 impl<'w> Remote<'w> {
-    /// Borrows a thread of a process that may still have to live on without us.
+    /// Takes over a thread of a process that must keep running if the tracer dies.
     ///
     /// # Errors
-    /// When the thread dies meanwhile.
+    /// Fails if the thread dies.
     pub fn healing(waiter: &'w Waiter, task: Stopped, area: &HealingArea) -> Result<Remote<'w>, TraceError> {
         let tid = task.tid();
         let registers = task.registers()?;
         let mask = task.mask()?;
         area.arm(&registers, mask).map_err(|_| TraceError::Died(tid))?;
-        // From here on the thread heals itself wherever it is let loose, so the mask may be filled.
+        // From here on the thread restores itself if it is resumed, so it is safe to block all signals.
         task.set_registers(&Registers { rip: area.heal_at(), orig_rax: NO_CALL, ..registers })?;
         task.set_mask(ALL_SIGNALS)?;
         let heal_at = Some(area.heal_at());
@@ -51,22 +51,22 @@ impl<'w> Remote<'w> {
         Ok(Remote { waiter, task, landing, heal_at, unfiltered: false, registers, mask, owed })
     }
 
-    /// Borrows a thread of a process that cannot live without us: a deputy, or a body that is being built.
+    /// Takes over a thread of a process that dies with its tracer: a deputy, or a body that is being built.
     ///
     /// # Errors
-    /// When the thread dies meanwhile.
+    /// Fails if the thread dies.
     pub fn trapping(waiter: &'w Waiter, task: Stopped, syscall_at: u64) -> Result<Remote<'w>, TraceError> {
         Remote::landing(waiter, task, Landing::Trap(syscall_at))
     }
 
-    /// Borrows a thread of a body, whose filter lets the calls through that are made here, and no other: it is out of
-    /// force for this one thread, by its tracer's will, until the thread is given back. So the filter itself knows of no
-    /// address whose calls it would let through, and the body has nowhere to jump to.
+    /// Takes over a thread of a body and suspends the seccomp filter for that thread (`PTRACE_O_SUSPEND_SECCOMP`) until
+    /// it is released. The filter therefore needs no exempt address that the body could jump to.
     ///
-    /// The code is written anew, since the body may have put its own there; whoever could write there must stand still.
+    /// The trap code is rewritten, since the body may have replaced it. Every thread that could write there must be
+    /// stopped.
     ///
     /// # Errors
-    /// When the thread dies meanwhile, the body has taken the page away, or the kernel does not let this process suspend
+    /// Fails if the thread dies, the body has unmapped the code page, or the kernel does not let this process suspend
     /// filters.
     pub fn unfiltered(
         waiter: &'w Waiter,
@@ -74,7 +74,7 @@ impl<'w> Remote<'w> {
         (memory, syscall_at): (&File, u64),
     ) -> Result<Remote<'w>, TraceError> {
         memory.write_all_at(&TRAP_CODE, syscall_at).map_err(|error| TraceError::Kernel {
-            what: "writing homing's code",
+            what: "writing homing's trap code",
             tid: task.tid(),
             errno: error.into(),
         })?;
@@ -82,10 +82,10 @@ impl<'w> Remote<'w> {
         Ok(Remote { unfiltered: true, ..Remote::trapping(waiter, task, syscall_at)? })
     }
 
-    /// Borrows a thread by way of a `syscall` instruction of its own program text.
+    /// Takes over a thread, using a `syscall` instruction in its own program text.
     ///
     /// # Errors
-    /// When the thread dies meanwhile.
+    /// Fails if the thread dies.
     pub fn stepping(waiter: &'w Waiter, task: Stopped, syscall_at: u64) -> Result<Remote<'w>, TraceError> {
         Remote::landing(waiter, task, Landing::Stepped(syscall_at))
     }
@@ -93,7 +93,7 @@ impl<'w> Remote<'w> {
     fn landing(waiter: &'w Waiter, task: Stopped, landing: Landing) -> Result<Remote<'w>, TraceError> {
         let registers = task.registers()?;
         let mask = task.mask()?;
-        // A trap that is blocked when it comes takes the program's handler for it away (measured).
+        // If SIGTRAP is blocked when a trap occurs, the kernel resets the program's handler for it.
         let closed =
             if let Landing::Trap(_) = landing { ALL_SIGNALS & !bit(libc::SIGTRAP) } else { ALL_SIGNALS };
         task.set_mask(closed)?;
@@ -101,33 +101,34 @@ impl<'w> Remote<'w> {
         Ok(Remote { waiter, task, landing, heal_at: None, unfiltered: false, registers, mask, owed })
     }
 
-    /// The thread's own code is done with its stack. While its stack pointer is in the alternate stack, the kernel refuses
-    /// to disable that one (EPERM, sigaltstack(2)), as it does for a thread that was stopped in a signal handler.
+    /// Clears the stack pointer of a thread that will not run its own code again. The kernel refuses to disable the
+    /// alternate signal stack while the pointer is inside it (EPERM, sigaltstack(2)), as it is for a thread stopped in
+    /// a handler.
     pub(crate) fn without_stack(&mut self) {
         self.registers.rsp = 0;
     }
 
-    /// The thread's id here.
+    /// Returns the thread ID in the tracer's namespace.
     pub(crate) fn tid(&self) -> u32 {
         self.task.as_ref().map_or(0, Stopped::tid)
     }
 
-    /// The registers with which the thread was borrowed.
+    /// Returns the registers that the thread had when it was taken over.
     #[must_use]
     pub fn registers(&self) -> &Registers {
         &self.registers
     }
 
-    /// The signal mask with which the thread was borrowed.
+    /// Returns the signal mask that the thread had when it was taken over.
     #[must_use]
     pub fn mask(&self) -> u64 {
         self.mask
     }
 
-    /// Executes one call and returns what the kernel returned.
+    /// Injects one system call and returns its result.
     ///
     /// # Errors
-    /// [`TraceError`] when the thread did not come back; the inner error is the call's own.
+    /// [`TraceError`] if the thread did not stop again after the call. The inner error is the call's own errno.
     pub fn call(&mut self, nr: i64, args: [u64; 6]) -> Result<Result<u64, Errno>, TraceError> {
         let Some(task) = self.task.take() else { return Err(TraceError::Died(0)) };
         let [rdi, rsi, rdx, r10, r8, r9] = args;
@@ -147,13 +148,13 @@ impl<'w> Remote<'w> {
         Ok(outcome(result))
     }
 
-    /// The address of the `syscall` instruction that makes its calls.
+    /// Returns the address of the `syscall` instruction used for injected calls.
     pub(crate) fn landing_at(&self) -> u64 {
         let (Landing::Stepped(at) | Landing::Trap(at)) = self.landing;
         at
     }
 
-    /// Runs code that finds the bounds of its data in `rbx` and `rbp`, and ends in the trap of the landing.
+    /// Runs code at `rip` that takes the bounds of its data in `rbx` and `rbp` and ends at the call site's trap.
     pub(crate) fn execute(&mut self, rip: u64, data: Range<u64>) -> Result<(), TraceError> {
         let task = self.task.take().ok_or(TraceError::Died(0))?;
         task.set_registers(&Registers {
@@ -167,19 +168,19 @@ impl<'w> Remote<'w> {
         Ok(())
     }
 
-    /// [`Remote::call`] for a call that must succeed.
+    /// Like [`Remote::call`], for a call that must succeed. `what` describes it in the error.
     ///
     /// # Errors
-    /// Also when the kernel refuses the call.
+    /// Fails if the thread dies or the call returns an error.
     pub fn must(&mut self, what: &'static str, nr: i64, args: [u64; 6]) -> Result<u64, TraceError> {
         let tid = self.tid();
         self.call(nr, args)?.map_err(|errno| TraceError::Kernel { what, tid, errno })
     }
 
-    /// Gives the thread back as it was taken, still stopped.
+    /// Restores the thread's registers and signal mask and returns it, still stopped.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the thread has died.
     pub fn leave(mut self) -> Result<Stopped, TraceError> {
         let Some(task) = self.task.take() else { return Err(TraceError::Died(0)) };
         if let Some(rip) = self.heal_at {
@@ -192,10 +193,10 @@ impl<'w> Remote<'w> {
         Ok(task)
     }
 
-    /// Gives the thread back where the last call left it, for a caller that sets its registers and mask itself.
+    /// Returns the thread as the last call left it, for a caller that sets its registers and signal mask itself.
     ///
     /// # Errors
-    /// When a call before this one lost it.
+    /// Fails if the thread was lost during an earlier call.
     pub fn release(mut self) -> Result<Stopped, TraceError> {
         let task = self.task.take().ok_or(TraceError::Died(0))?;
         self.filter_again(&task)?;
@@ -211,7 +212,7 @@ impl<'w> Remote<'w> {
         let owed = self.owed.take();
         for number in [libc::SIGSTOP, libc::SIGTRAP] {
             if owed & bit(number) != 0 {
-                // A thread that is gone needs none.
+                // This fails only if the thread has exited.
                 let _ = signal::tkill(task.tid(), number);
             }
         }
@@ -221,7 +222,7 @@ impl<'w> Remote<'w> {
         let mut task = task.resume(how, 0)?;
         for _ in 0..STOPS_MAX {
             let (stopped, event) = self.waiter.next(task)?;
-            // The trap of an earlier call may still have been on its way when that thread was stopped.
+            // The trap may be left over from an earlier call, if it was still pending when the thread was stopped.
             let is_ours = match self.landing {
                 Landing::Trap(start) if event == wanted => stopped.registers()?.rip == start + TRAP_BYTES,
                 _ => true,
@@ -230,26 +231,26 @@ impl<'w> Remote<'w> {
                 return Ok(stopped);
             }
             if event == Event::Exec {
-                // Another thread has started a new program, which has this one's id.
+                // Another thread has called execve, and the new program has taken over this thread ID.
                 return Err(self.waiter.keep(stopped.tid(), event));
             }
             match event {
                 Event::Signal(libc::SIGSTOP) => self.owed.set(self.owed.get() | bit(libc::SIGSTOP)),
-                // The kernel's own are of `int3`; anybody else's is the program's.
+                // A SIGTRAP from the kernel comes from `int3`; one sent by a process is meant for the program.
                 Event::Signal(libc::SIGTRAP) if stopped.signal_info()?.code() <= 0 => {
                     self.owed.set(self.owed.get() | bit(libc::SIGTRAP));
                 }
                 _ => {}
             }
-            // A stop that was asked for before, or a group-stop: the call goes on all the same.
+            // After any other stop, such as an earlier interrupt or a group-stop, continue the call.
             task = stopped.resume(how, 0)?;
         }
-        // A body that has made the page of the code unusable: each try ends with a fault.
+        // The body has made the code page unusable, so every attempt faults.
         Err(TraceError::Kernel { what: "an injected call", tid: task.tid(), errno: Errno(libc::EFAULT) })
     }
 }
 
-/// What a raw result of the kernel means.
+/// Converts a raw system call result into a value or an errno.
 pub(crate) fn outcome(result: i64) -> Result<u64, Errno> {
     match result {
         -4095..=-1 => Err(Errno(i32::try_from(-result).unwrap_or(libc::EIO))),
@@ -257,13 +258,13 @@ pub(crate) fn outcome(result: i64) -> Result<u64, Errno> {
     }
 }
 
-/// Of other kinds, during one call: some for each signal that job control and debuggers may send.
+/// Maximum number of unrelated stops during one call, such as those for job control and debugger signals.
 const STOPS_MAX: u32 = 10_000;
 
-/// Every signal blocked; the kernel leaves SIGKILL and SIGSTOP out of it.
+/// A mask that blocks every signal; the kernel ignores it for SIGKILL and SIGSTOP.
 pub const ALL_SIGNALS: u64 = u64::MAX;
 
-/// The arguments that have `mremap` move a whole mapping, over whatever is there.
+/// Returns the `mremap` arguments that move a whole mapping to `to`, replacing whatever is there.
 pub(crate) fn moving(from: u64, size: u64, to: u64) -> [u64; 6] {
     let flags = (libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED) as u64;
     [from, size, size, flags, to, 0]

@@ -1,4 +1,4 @@
-//! A traced thread as a type: what is stopped can be read and changed, what runs can only be waited for.
+//! Typestate handles for traced threads: a stopped one can be read and modified, a running one can only be waited for.
 //!
 //! ```text
 //!   seize            interrupt, event
@@ -6,7 +6,7 @@
 //!              ▲                         │ │
 //!              └───── resume (consumes) ─┘ └── detach (consumes): plain again
 //! ```
-//! Death is a value: a call on a task that is gone returns [`TraceError::Died`], never a panic.
+//! An operation on a task that has died returns [`TraceError::Died`] and never panics.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -19,23 +19,23 @@ use crate::sys::ptrace::{self, Queue, Registers, Resume, SigInfo};
 use crate::sys::wait::{self, Event};
 use crate::sys::{Errno, signal};
 
-/// Why a step on a traced task did not happen.
+/// An error from a ptrace operation on a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TraceError {
-    /// The task is gone.
+    /// The task has died.
     #[error("task {0} has died")]
     Died(u32),
-    /// It did not stop in time.
+    /// The task did not stop in time.
     #[error("task {0} did not stop within {1:?}")]
     Late(u32, Duration),
-    /// The kernel refused.
+    /// The kernel refused the operation.
     #[error("{what} on task {tid} failed")]
     Kernel {
-        /// The step.
+        /// Description of the operation.
         what: &'static str,
-        /// The task.
+        /// Thread ID of the task.
         tid: u32,
-        /// The kernel's reason.
+        /// The kernel's error.
         #[source]
         errno: Errno,
     },
@@ -47,11 +47,11 @@ impl TraceError {
     }
 }
 
-/// A task that is traced and runs.
+/// A traced task that is running.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Running(u32);
 
-/// A task that stands still until it is resumed.
+/// A traced task in a ptrace stop.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Stopped(u32);
 
@@ -59,33 +59,33 @@ impl Running {
     /// Attaches to a task without stopping it.
     ///
     /// # Errors
-    /// EPERM when it is traced already.
+    /// EPERM if the task is already traced.
     pub fn seize(tid: u32, options: u64) -> Result<Running, TraceError> {
         ptrace::seize(tid, options).map_err(|errno| TraceError::new("attaching", tid, errno))?;
         Ok(Running(tid))
     }
 
-    /// A task that the kernel attached by itself: the child of a traced one.
+    /// Creates a handle for a task that the kernel has attached automatically, as the child of a traced one.
     #[must_use]
     pub fn attached(tid: u32) -> Running {
         Running(tid)
     }
 
-    /// Its thread id here.
+    /// Returns the thread ID in the tracer's namespace.
     #[must_use]
     pub fn tid(&self) -> u32 {
         self.0
     }
 
-    /// Asks it to stop; the stop comes as an event.
+    /// Requests a stop, which is reported later as an event.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the task has died.
     pub fn interrupt(&self) -> Result<(), TraceError> {
         ptrace::interrupt(self.0).map_err(|errno| TraceError::new("interrupting", self.0, errno))
     }
 
-    /// The task after an event that stopped it.
+    /// Converts the handle after an event has shown that the task is stopped.
     #[must_use]
     pub fn stopped(self) -> Stopped {
         Stopped(self.0)
@@ -93,42 +93,42 @@ impl Running {
 }
 
 impl Stopped {
-    /// Its thread id here.
+    /// Returns the thread ID in the tracer's namespace.
     #[must_use]
     pub fn tid(&self) -> u32 {
         self.0
     }
 
-    /// General registers.
+    /// Reads the general-purpose registers.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the task has died.
     pub fn registers(&self) -> Result<Registers, TraceError> {
         ptrace::registers(self.0).map_err(|errno| TraceError::new("reading registers", self.0, errno))
     }
 
-    /// Sets them.
+    /// Writes the general-purpose registers.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the task has died.
     pub fn set_registers(&self, registers: &Registers) -> Result<(), TraceError> {
         ptrace::set_registers(self.0, registers)
             .map_err(|errno| TraceError::new("setting registers", self.0, errno))
     }
 
-    /// Has it stop at an address before it executes what stands there, or nowhere any more.
+    /// Sets a hardware breakpoint at an address, or clears it with `None`.
     ///
     /// # Errors
-    /// When it is gone, or the processor has no breakpoints.
+    /// Fails if the task has died or the CPU has no hardware breakpoints.
     pub fn set_breakpoint(&self, address: Option<u64>) -> Result<(), TraceError> {
         ptrace::set_breakpoint(self.0, address)
             .map_err(|errno| TraceError::new("setting a breakpoint", self.0, errno))
     }
 
-    /// The XSAVE area, also on a processor without XSAVE.
+    /// Reads the XSAVE area. On a CPU without XSAVE, it is built from the FXSAVE registers.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the task has died.
     pub fn xstate(&self) -> Result<Vec<u8>, TraceError> {
         let area = match ptrace::xstate(self.0) {
             Err(NO_XSAVE) => ptrace::fxstate(self.0).map(cpu::without_xsave),
@@ -137,10 +137,10 @@ impl Stopped {
         area.map_err(|errno| TraceError::new("reading vector registers", self.0, errno))
     }
 
-    /// Sets it.
+    /// Writes the XSAVE area.
     ///
     /// # Errors
-    /// When it is gone, or this processor lacks a state component.
+    /// Fails if the task has died or this CPU lacks a state component.
     pub fn set_xstate(&self, area: &[u8]) -> Result<(), TraceError> {
         let set = match ptrace::set_xstate(self.0, area) {
             Err(NO_XSAVE) => ptrace::set_fxstate(self.0, area),
@@ -149,31 +149,31 @@ impl Stopped {
         set.map_err(|errno| TraceError::new("setting vector registers", self.0, errno))
     }
 
-    /// Blocked signals.
+    /// Reads the signal mask.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the task has died.
     pub fn mask(&self) -> Result<u64, TraceError> {
         ptrace::signal_mask(self.0).map_err(|errno| TraceError::new("reading the signal mask", self.0, errno))
     }
 
-    /// Sets them.
+    /// Sets the signal mask.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the task has died.
     pub fn set_mask(&self, mask: u64) -> Result<(), TraceError> {
         ptrace::set_signal_mask(self.0, mask)
             .map_err(|errno| TraceError::new("setting the signal mask", self.0, errno))
     }
 
-    /// Whether one of these signals waits for it or its process.
+    /// Returns whether any of these signals is pending for the thread or its process.
     ///
     /// # Errors
-    /// When it dies.
+    /// Fails if the task has died.
     pub fn has_pending(&self, signals: u64) -> Result<bool, TraceError> {
         let failed = |errno| TraceError::new("reading pending signals", self.0, errno);
         for queue in [Queue::Thread, Queue::Process] {
-            // Nearly always both are empty, which ptrace tells faster.
+            // Both queues are almost always empty, and ptrace shows that faster than `/proc`.
             if !ptrace::pending_signals(self.0, queue, 1).map_err(failed)?.is_empty() {
                 let seen = procfs::signals(self.0).map_err(|_| TraceError::Died(self.0))?;
                 return Ok(seen.waiting() & signals != 0);
@@ -182,106 +182,107 @@ impl Stopped {
         Ok(false)
     }
 
-    /// What is known of the signal at whose delivery it stopped.
+    /// Reads the `siginfo` of the signal whose delivery stopped the task.
     ///
     /// # Errors
-    /// When it is gone or in a group-stop.
+    /// Fails if the task has died or is in a group-stop.
     pub fn signal_info(&self) -> Result<SigInfo, TraceError> {
-        ptrace::signal_info(self.0).map_err(|errno| TraceError::new("reading a signal", self.0, errno))
+        ptrace::signal_info(self.0).map_err(|errno| TraceError::new("reading the siginfo", self.0, errno))
     }
 
-    /// Replaces it.
+    /// Replaces the `siginfo` of the signal that is being delivered.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the task has died.
     pub fn set_signal_info(&self, info: &SigInfo) -> Result<(), TraceError> {
         ptrace::set_signal_info(self.0, info)
-            .map_err(|errno| TraceError::new("completing a signal", self.0, errno))
+            .map_err(|errno| TraceError::new("setting the siginfo", self.0, errno))
     }
 
-    /// The number that came with the event: a new task's id, the filter's data.
+    /// Reads the ptrace event message, such as a new task's ID or the seccomp filter's data.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the task has died.
     pub fn event_message(&self) -> Result<u64, TraceError> {
-        ptrace::event_message(self.0).map_err(|errno| TraceError::new("reading an event", self.0, errno))
+        ptrace::event_message(self.0).map_err(|errno| TraceError::new("reading the ptrace event message", self.0, errno))
     }
 
-    /// Changes its trace options.
+    /// Sets the task's ptrace options.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the task has died.
     pub fn set_options(&self, options: u64) -> Result<(), TraceError> {
         ptrace::set_options(self.0, options)
             .map_err(|errno| TraceError::new("setting trace options", self.0, errno))
     }
 
-    /// Lets it go on, delivering `signal` (0: none).
+    /// Resumes the task, delivering `signal` (0 for none).
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the task has died.
     pub fn resume(self, how: Resume, signal: i32) -> Result<Running, TraceError> {
         ptrace::resume(self.0, how, signal).map_err(|errno| TraceError::new("resuming", self.0, errno))?;
         Ok(Running(self.0))
     }
 
-    /// Lets it finish what it is doing in the kernel, without executing a single instruction of its own: the stop is
-    /// asked for first. The other way round a busy machine lets a short program run to its end in between.
+    /// Lets the task finish its work in the kernel and stop again before it executes any instruction of its own. The
+    /// stop is requested before resuming; in the other order, a short program could run to completion on a busy
+    /// machine.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the task has died.
     pub fn resume_to_stop(self) -> Result<Running, TraceError> {
         ptrace::interrupt(self.0).map_err(|errno| TraceError::new("interrupting", self.0, errno))?;
         self.resume(Resume::Cont, 0)
     }
 
-    /// Lets it go for good, delivering `signal` (0: none).
+    /// Detaches from the task, delivering `signal` (0 for none).
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the task has died.
     pub fn detach(self, signal: i32) -> Result<(), TraceError> {
-        ptrace::detach(self.0, signal).map_err(|errno| TraceError::new("letting go", self.0, errno))
+        ptrace::detach(self.0, signal).map_err(|errno| TraceError::new("detaching", self.0, errno))
     }
 }
 
-/// Waits for tasks, on the one thread that traces: for single ones with a deadline, and for whatever happens next.
+/// Waits for tracee events on the tracing thread, either for one task with a timeout or for any task.
 ///
-/// The kernel tells the end of a task only once, and so that its id is that of a new program's thread. Whoever waits
-/// for a stop and meets the end instead has no use for it, so it is kept here for [`Waiter::any`]: an end that nobody
-/// hears of leaves a process that never goes away.
+/// The kernel reports a task's exit, or the takeover of its ID by an execve, only once. If such an event arrives while
+/// a caller waits for a stop, it is saved for [`Waiter::poll_any`]; an exit that is never handled would leave a process
+/// that never goes away.
 #[derive(Debug)]
 pub struct Waiter {
     sigchld: OwnedFd,
     kept: RefCell<VecDeque<(u32, Event)>>,
-    /// The descriptor may have been emptied while something else was waited for.
+    /// Whether a wait for a single task may have consumed SIGCHLD notifications for other tasks.
     missed: Cell<bool>,
 }
 
 impl Waiter {
-    /// Blocks SIGCHLD in the calling thread and listens for it.
+    /// Blocks SIGCHLD in the calling thread and opens a signalfd for it.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if the signalfd cannot be created.
     pub fn new() -> Result<Waiter, Errno> {
         Ok(Waiter { sigchld: signal::sigchld_fd()?, kept: RefCell::default(), missed: Cell::new(false) })
     }
 
-    /// Readable when some tracee or child has news, unless [`Waiter::has_missed`].
+    /// Returns a descriptor that is readable when a tracee or child has an event. Also check [`Waiter::has_missed`].
     #[must_use]
     pub fn descriptor(&self) -> &OwnedFd {
         &self.sigchld
     }
 
-    /// Whether there may be news of which the descriptor says nothing any more.
+    /// Returns whether events may be pending even though the descriptor is not readable.
     #[must_use]
     pub fn has_missed(&self) -> bool {
         self.missed.get()
     }
 
-    /// The next event of any tracee or child, if there is one.
+    /// Returns the next event of any tracee or child without blocking.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if the wait call fails.
     pub fn any(&self) -> Result<Option<(u32, Event)>, Errno> {
         let kept = self.kept.borrow_mut().pop_front();
         let found = kept.map_or_else(wait::any, |kept| Ok(Some(kept)));
@@ -291,19 +292,19 @@ impl Waiter {
         found
     }
 
-    /// The next event of a running task, at most [`STEP_LIMIT`] from now.
+    /// Waits up to [`STEP_TIMEOUT`] for the next event of a running task.
     ///
     /// # Errors
-    /// When it dies or the time is over.
+    /// Fails if the task dies or the timeout expires.
     pub fn next(&self, task: Running) -> Result<(Stopped, Event), TraceError> {
         let event = self.news(&task)?;
         Ok((task.stopped(), event))
     }
 
-    /// As [`Waiter::next`], for whoever goes on with the task also after a failure.
+    /// Like [`Waiter::next`], but borrows the task, so that the caller can still use it after a failure.
     ///
     /// # Errors
-    /// When it dies or the time is over.
+    /// Fails if the task dies or the timeout expires.
     pub fn news(&self, task: &Running) -> Result<Event, TraceError> {
         let tid = task.tid();
         self.missed.set(true);
@@ -321,10 +322,10 @@ impl Waiter {
         Ok(event)
     }
 
-    /// The next event of a running task if it comes within so short a time that it is not worth to sleep.
+    /// Spins for up to `limit` until a running task has an event. For waits too short to be worth sleeping.
     ///
     /// # Errors
-    /// When it dies.
+    /// Fails if the task dies.
     pub fn at_once(&self, task: &Running, limit: Duration) -> Result<Option<Event>, TraceError> {
         let (tid, began) = (task.tid(), Instant::now());
         loop {
@@ -339,22 +340,21 @@ impl Waiter {
         }
     }
 
-    /// Whether something of this task is kept that it did not stop for to us: its end, or a new program.
+    /// Returns whether an exit or exec event of this task is saved.
     #[must_use]
     pub fn has_kept(&self, tid: u32) -> bool {
         self.kept.borrow().iter().any(|(kept, _)| *kept == tid)
     }
 
-    /// Keeps what ends a task, for whoever looks at everything.
+    /// Saves an event that ends a task for [`Waiter::poll_any`], and returns the matching error.
     pub(crate) fn keep(&self, tid: u32, event: Event) -> TraceError {
         self.kept.borrow_mut().push_back((tid, event));
         TraceError::Died(tid)
     }
 }
 
-/// What the kernel says of the XSAVE area where the processor has none.
+/// The error that the kernel returns for XSAVE requests on a CPU without XSAVE.
 const NO_XSAVE: Errno = Errno(libc::ENODEV);
 
-/// How long one step of a frozen task may take: a busy machine needs milliseconds, a task in an uninterruptible
-/// sleep never answers.
+/// Timeout for one ptrace step. A busy machine needs milliseconds, but a task in uninterruptible sleep may never stop.
 pub const STEP_LIMIT: Duration = Duration::from_secs(2);

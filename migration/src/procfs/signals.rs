@@ -7,36 +7,36 @@ use super::{bad, parse_status, text};
 /// The signals of a thread at one moment, as sets with bit n-1 for signal n.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Signals {
-    /// They wait for this thread.
+    /// Signals pending for this thread.
     pub for_thread: u64,
-    /// They wait for any thread of its process.
+    /// Signals pending for the whole process.
     pub for_process: u64,
-    /// Its mask.
+    /// The thread's signal mask.
     pub blocked: u64,
-    /// Its process has a handler for them.
+    /// Signals for which the process has a handler.
     pub caught: u64,
-    /// Their action is `SIG_IGN`.
+    /// Signals whose action is `SIG_IGN`.
     pub ignored: u64,
 }
 
 impl Signals {
-    /// Those of both queues.
+    /// Returns the signals that are pending for the thread or for its process.
     #[must_use]
     pub fn waiting(&self) -> u64 {
         self.for_thread | self.for_process
     }
 
-    /// Whether one waits that the thread does not block.
+    /// Returns whether an unblocked signal is pending.
     #[must_use]
     pub fn is_due(&self) -> bool {
         self.waiting() & !self.blocked != 0
     }
 }
 
-/// All sets of a thread, by one read.
+/// Reads all signal sets of a thread with a single read of its `status` file.
 ///
 /// # Errors
-/// When the thread is gone.
+/// Fails if the thread has exited.
 pub fn signals(tid: u32) -> io::Result<Signals> {
     let status = text(format!("/proc/{tid}/status"))?;
     let set =

@@ -1,29 +1,29 @@
-//! The clocks that a time namespace shifts, and those of single processors.
+//! Reads the clocks that a time namespace shifts, CPU-time clocks, and per-CPU values.
 
 use std::mem;
 
 use super::{Errno, check};
 
-/// CLOCK_MONOTONIC in nanoseconds, as this process sees it.
+/// Returns CLOCK_MONOTONIC in nanoseconds, in this process's time namespace.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of clock_gettime(2).
 pub fn monotonic_ns() -> Result<i64, Errno> {
     read(libc::CLOCK_MONOTONIC)
 }
 
-/// CLOCK_BOOTTIME in nanoseconds, as this process sees it.
+/// Returns CLOCK_BOOTTIME in nanoseconds, in this process's time namespace.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of clock_gettime(2).
 pub fn boottime_ns() -> Result<i64, Errno> {
     read(libc::CLOCK_BOOTTIME)
 }
 
-/// The processor time of a process in nanoseconds (clock_getcpuclockid(3)).
+/// Returns the CPU time of a process in nanoseconds (clock_getcpuclockid(3)).
 ///
 /// # Errors
-/// EINVAL when it is gone.
+/// EINVAL if the process has exited.
 pub fn processor_ns(pid: u32) -> Result<i64, Errno> {
     read(!pid.cast_signed() << 3 | 2)
 }
@@ -35,13 +35,13 @@ fn read(clock: libc::clockid_t) -> Result<i64, Errno> {
     Ok(now.tv_sec * 1_000_000_000 + now.tv_nsec)
 }
 
-/// Seconds and nanoseconds.
+/// A `timespec` as seconds and nanoseconds.
 pub type Answer = [u64; 2];
 
-/// What `clock_gettime` or `clock_getres`, by its number, says of a clock.
+/// Calls `clock_gettime` or `clock_getres`, selected by system call number, for a clock.
 ///
 /// # Errors
-/// The kernel's; EINVAL for another call.
+/// The errno of the call, or EINVAL for any other call number.
 pub fn ask(call: i64, clock: libc::clockid_t) -> Result<Answer, Errno> {
     let mut answer = [0; 2];
     if ![libc::SYS_clock_gettime, libc::SYS_clock_getres].contains(&call) {
@@ -52,10 +52,11 @@ pub fn ask(call: i64, clock: libc::clockid_t) -> Result<Answer, Errno> {
     Ok(answer)
 }
 
-/// Does `read` on one processor, freshly scheduled there, so that what the scheduler keeps about the caller is of now.
+/// Runs `read` on the given CPU right after being scheduled there, so that the caller's scheduler statistics are
+/// current.
 ///
 /// # Errors
-/// The kernel's, for a processor that the caller may not use.
+/// The errno of sched_setaffinity(2) if the caller may not use that CPU.
 pub fn on_processor<T>(processor: usize, read: impl FnOnce() -> T) -> Result<T, Errno> {
     if processor >= libc::CPU_SETSIZE as usize {
         return Err(Errno(libc::EINVAL));
@@ -66,7 +67,7 @@ pub fn on_processor<T>(processor: usize, read: impl FnOnce() -> T) -> Result<T, 
     let mut only = before;
     // SAFETY: the kernel writes at most `bytes` to the local.
     check(i64::from(unsafe { libc::sched_getaffinity(0, bytes, &raw mut before) }))?;
-    // SAFETY: the number was checked against the size of the set.
+    // SAFETY: the CPU number was checked against the size of the set.
     unsafe { libc::CPU_SET(processor, &mut only) };
     // SAFETY: the kernel reads `bytes` of the local.
     check(i64::from(unsafe { libc::sched_setaffinity(0, bytes, &raw const only) }))?;

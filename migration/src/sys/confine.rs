@@ -1,43 +1,43 @@
-//! What a process gives up for good, for itself and for all that it will start.
+//! Drops privileges and lowers resource limits, for this process and all its future children.
 
 use super::{Errno, check};
 
-/// A limit on resources, soft and hard (setrlimit(2)).
+/// A resource and the value to limit it to (setrlimit(2)).
 pub type Limit = (u32, u64);
 
-/// Core files in bytes.
+/// Maximum size of a core file in bytes.
 pub const CORE_BYTES: u32 = libc::RLIMIT_CORE;
-/// Descriptors.
+/// Maximum number of open file descriptors.
 pub const DESCRIPTORS: u32 = libc::RLIMIT_NOFILE;
-/// Memory that is kept from being swapped out, in bytes.
+/// Maximum locked memory in bytes.
 pub const LOCKED_BYTES: u32 = libc::RLIMIT_MEMLOCK;
-/// The stack of a process's first thread, in bytes.
+/// Maximum stack size of the main thread in bytes.
 pub const STACK_BYTES: u32 = libc::RLIMIT_STACK;
-/// Threads of one user.
+/// Maximum number of threads per user.
 pub const TASKS: u32 = libc::RLIMIT_NPROC;
-/// Bytes in POSIX message queues of one user.
+/// Maximum bytes in POSIX message queues per user.
 pub const QUEUE_BYTES: u32 = libc::RLIMIT_MSGQUEUE;
-/// Bytes of a written file.
+/// Maximum size of a written file in bytes.
 pub const FILE_BYTES: u32 = libc::RLIMIT_FSIZE;
-/// Real-time priority.
+/// Maximum real-time priority.
 pub const REALTIME: u32 = libc::RLIMIT_RTPRIO;
-/// Nice values below zero.
+/// Limit on lowering the nice value.
 pub const NICE: u32 = libc::RLIMIT_NICE;
 
 /// Lowers the soft and the hard limit.
 ///
 /// # Errors
-/// The kernel's; EPERM for a limit above the hard one.
+/// The errno of setrlimit(2); EPERM for a value above the hard limit.
 pub fn limit((resource, value): Limit) -> Result<(), Errno> {
     let both = libc::rlimit { rlim_cur: value, rlim_max: value };
     // SAFETY: the kernel reads the live local.
     check(i64::from(unsafe { libc::setrlimit(resource, &raw const both) })).map(drop)
 }
 
-/// Lowers the soft limit alone, which this process may raise again.
+/// Sets only the soft limit, capped at the hard limit. This process can raise it again.
 ///
 /// # Errors
-/// The kernel's; EINVAL for one above the hard limit.
+/// The errno of getrlimit(2) or setrlimit(2).
 pub fn limit_softly((resource, value): Limit) -> Result<(), Errno> {
     let mut both = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the kernel writes the live local.
@@ -47,26 +47,26 @@ pub fn limit_softly((resource, value): Limit) -> Result<(), Errno> {
     check(i64::from(unsafe { libc::setrlimit(resource, &raw const both) })).map(drop)
 }
 
-/// No program started from now on gains rights by its file (prctl(2), PR_SET_NO_NEW_PRIVS).
+/// Prevents programs executed from now on from gaining privileges (prctl(2), PR_SET_NO_NEW_PRIVS).
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of prctl(2).
 pub fn no_new_privileges() -> Result<(), Errno> {
     control(libc::PR_SET_NO_NEW_PRIVS, 1)
 }
 
-/// Nobody but root looks into this process's memory, and no core file is written of it (prctl(2), PR_SET_DUMPABLE).
+/// Disables core dumps, and access to this process's memory by anyone but root (prctl(2), PR_SET_DUMPABLE).
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of prctl(2).
 pub fn not_dumpable() -> Result<(), Errno> {
     control(libc::PR_SET_DUMPABLE, 0)
 }
 
-/// Becomes this user with these groups. What capabilities remain is as capabilities(7) says.
+/// Switches to this user and these groups. Capabilities change as described in capabilities(7).
 ///
 /// # Errors
-/// The kernel's; EINVAL for the id -1, by which it would leave the present one.
+/// The errno of the failing call; EINVAL for the ID -1, which the kernel would treat as "no change".
 pub fn become_user(uid: u32, gid: u32, groups: &[u32]) -> Result<(), Errno> {
     if uid == u32::MAX || gid == u32::MAX {
         return Err(Errno(libc::EINVAL));

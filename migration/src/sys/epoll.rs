@@ -1,16 +1,18 @@
-//! Changing what another process's epoll(7) instance watches.
+//! Modifies the interest list of another process's epoll(7) instance.
 
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::thread;
 
 use super::{Errno, check};
 
-/// Adds a file with these events and data, or removes it, as a process would that has it under `number`.
+/// Adds a file with the given events and data, or removes it if `entry` is `None`, as if it were open as descriptor
+/// `number`.
 ///
-/// The kernel knows an entry by file and number, so the call is made by a thread with a descriptor table of its own.
+/// The kernel identifies an entry by file and descriptor number, so the call is made by a thread with a private
+/// descriptor table.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of the failing system call.
 pub fn control_as(
     epoll: BorrowedFd<'_>,
     file: BorrowedFd<'_>,
@@ -31,7 +33,8 @@ pub fn control_as(
             }
             let done = check(libc::dup2(file, number).into())
                 .and_then(|_| check(libc::epoll_ctl(epoll, operation, number, &raw mut event).into()));
-            // A thread is joined before the kernel closes its descriptors.
+            // Close them explicitly, because `join` can return before the kernel closes an exiting thread's
+            // descriptors.
             libc::syscall(libc::SYS_close_range, 0, u32::MAX, 0);
             done.map(drop)
         }

@@ -6,10 +6,10 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use super::{Errno, check};
 
-/// A connected pair of datagram-preserving Unix sockets, close-on-exec.
+/// Creates a connected pair of close-on-exec `SOCK_SEQPACKET` Unix sockets.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of socketpair(2).
 pub fn socket_pair() -> Result<(OwnedFd, OwnedFd), Errno> {
     let mut pair = [0; 2];
     let kind = libc::SOCK_SEQPACKET | libc::SOCK_CLOEXEC;
@@ -22,7 +22,7 @@ pub fn socket_pair() -> Result<(OwnedFd, OwnedFd), Errno> {
 /// Sends one message with at most one descriptor.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of sendmsg(2).
 pub fn send(socket: BorrowedFd<'_>, data: &[u8], fd: Option<BorrowedFd<'_>>) -> Result<(), Errno> {
     let mut control = Control([0; CONTROL_BYTES]);
     let slice = IoSlice::new(data);
@@ -47,7 +47,7 @@ pub fn send(socket: BorrowedFd<'_>, data: &[u8], fd: Option<BorrowedFd<'_>>) -> 
 /// Receives one message into `buffer`; length 0 is the end of the stream.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of recvmsg(2).
 pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> Result<(usize, Option<OwnedFd>), Errno> {
     let mut control = Control([0; CONTROL_BYTES]);
     let mut slice = IoSliceMut::new(buffer);

@@ -1,6 +1,6 @@
-//! Whether two processes have the same thing (kcmp(2)).
+//! Checks whether two processes share a kernel resource (kcmp(2)).
 
-/// Whether their address space is one and the same. A kernel that cannot tell says no.
+/// Returns whether two processes share one address space, or false if the kernel cannot compare them.
 #[must_use]
 pub fn have_same_memory(one: u32, other: u32) -> bool {
     const KCMP_VM: i32 = 1;
@@ -8,7 +8,8 @@ pub fn have_same_memory(one: u32, other: u32) -> bool {
     unsafe { libc::syscall(libc::SYS_kcmp, one.cast_signed(), other.cast_signed(), KCMP_VM, 0, 0) == 0 }
 }
 
-/// Whether two descriptors, each by process and number, may be of one open file. A kernel that cannot tell says yes.
+/// Returns whether two descriptors, each given as (PID, fd), may refer to the same open file. Returns true if the
+/// kernel cannot compare them.
 #[must_use]
 pub fn may_be_same_file((one, its): (u32, i32), (other, others): (u32, i32)) -> bool {
     const KCMP_FILE: i32 = 0;

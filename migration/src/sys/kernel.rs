@@ -1,4 +1,4 @@
-//! How this machine's kernel tells which pages were written.
+//! Detects how this machine's kernel can track written pages.
 
 use std::os::fd::AsFd;
 use std::sync::OnceLock;
@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::uffd;
 
-/// Whether it keeps track by itself (`PAGEMAP_SCAN` and `UFFD_FEATURE_WP_ASYNC`, Linux 6.7). An older one reports the
-/// first write to each watched page, and the program waits until somebody lets it through.
+/// Returns whether the kernel tracks writes asynchronously (`PAGEMAP_SCAN` and `UFFD_FEATURE_WP_ASYNC`, Linux 6.7). An
+/// older kernel reports the first write to each protected page as a fault, and the program blocks until it is resolved.
 #[must_use]
 pub fn tracks_writes() -> bool {
     static KNOWN: OnceLock<bool> = OnceLock::new();
     !PLAYS_OLD.load(Ordering::Relaxed) && *KNOWN.get_or_init(find_out)
 }
 
-/// From now on this process does as if the kernel were an older one: how a test on a newer one looks at the other way.
+/// Makes this process behave as on an older kernel from now on, so that tests can cover the fallback on a newer one.
 pub fn play_old() {
     PLAYS_OLD.store(true, Ordering::Relaxed);
 }

@@ -1,25 +1,27 @@
-//! Read leases on files (fcntl(2), F_SETLEASE): whoever opens one for writing, or cuts it, waits until the lease is given back.
+//! Read leases on files (fcntl(2), F_SETLEASE): a process that opens the file for writing or truncates it blocks until
+//! the lease is released.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use super::{Errno, check};
 
-/// Takes a lease, which ends when the file is closed. This process hears of a writer by SIGIO, which it must be ready for.
+/// Takes a read lease, which ends when the file is closed. This process gets SIGIO when a writer arrives, and must
+/// handle it.
 ///
 /// # Errors
-/// EAGAIN if the file is open for writing; others where there are no leases, as for files of other machines.
+/// EAGAIN if the file is open for writing; other errors where leases are unsupported, as on network file systems.
 pub fn take(file: BorrowedFd<'_>) -> Result<(), Errno> {
     // SAFETY: the command takes an integer and no pointer.
     check(i64::from(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) })).map(drop)
 }
 
-/// Gives a lease back, if there is one.
+/// Releases the file lease, if there is one.
 pub fn release(file: BorrowedFd<'_>) {
     // SAFETY: the command takes an integer and no pointer.
     unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_UNLCK) };
 }
 
-/// Whether the lease is there, and no writer has run into it.
+/// Returns whether the file lease is still held and no writer has started to break it.
 #[must_use]
 pub fn is_intact(file: BorrowedFd<'_>) -> bool {
     // SAFETY: the command takes no argument.

@@ -1,6 +1,6 @@
-//! Reading from a Unix socket, with all that can come along.
+//! Receives from a Unix socket together with all ancillary data.
 //!
-//! The credentials of a sender in another PID namespace have the pid 0, for which rustix has no value.
+//! rustix is not used, because it cannot represent the PID 0 in the credentials of a sender in another PID namespace.
 
 use std::io::{self, IoSliceMut};
 use std::mem;
@@ -9,14 +9,14 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use super::check;
 use super::untrusted::Untrusted;
 
-/// What one `recvmsg` has brought.
+/// The result of one `recvmsg` call.
 #[derive(Debug)]
 pub struct Received {
-    /// How many bytes are in the buffer.
+    /// Number of bytes written to the buffer.
     pub bytes: usize,
-    /// The descriptors that were sent along, close-on-exec.
+    /// The passed descriptors, close-on-exec.
     pub descriptors: Vec<Untrusted>,
-    /// Who has sent it, if the socket has `SO_PASSCRED`.
+    /// The sender's credentials, if the socket has `SO_PASSCRED`.
     pub sender: Option<libc::ucred>,
     /// The `sun_path` of the sending socket; empty if that is not bound.
     pub address: Vec<u8>,
@@ -30,10 +30,10 @@ impl Received {
     }
 }
 
-/// Takes what is there without waiting; with `peeks` it stays there. Descriptors are charged to the sender, if that is known.
+/// Receives without blocking. With `peek`, the data stays queued. Descriptors are charged to the sender, if that is known.
 ///
 /// # Errors
-/// The kernel's; `EMSGSIZE` and `EMFILE` if the message or its descriptors came only in part.
+/// The errno of recvmsg(2); `EMSGSIZE` if the message was truncated, `EMFILE` if its descriptors were.
 pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peeks: bool) -> io::Result<Received> {
     let (mut received, flags) = receive_any(socket, buffer, peeks, CONTROL_BYTES)?;
     if let Some(sender) = received.sender {
@@ -49,7 +49,7 @@ pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8], peeks: bool) -> io::Re
 /// Like `recv` without waiting, but descriptors that were sent along are closed in the background, at the expense of user `uid`.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of recvmsg(2).
 pub fn receive_bytes(socket: BorrowedFd<'_>, buffer: &mut [u8], uid: u32) -> io::Result<usize> {
     receive_any(socket, buffer, false, CONTROL_BYTES).map(|(received, _)| received.charge(uid).bytes)
 }
@@ -64,7 +64,7 @@ pub fn peek_sender(socket: BorrowedFd<'_>) -> io::Result<Option<u32>> {
     receive_any(socket, &mut [], true, room).map(|(received, _)| received.sender.map(|sender| sender.uid))
 }
 
-/// Also returns the `msg_flags`.
+/// Receives one message, even a truncated one, and also returns its `msg_flags`.
 fn receive_any(
     socket: BorrowedFd<'_>,
     buffer: &mut [u8],
@@ -100,7 +100,7 @@ fn receive_any(
                 (libc::SOL_SOCKET, libc::SCM_RIGHTS) => {
                     received.descriptors.extend(descriptors.map(Untrusted::new))
                 }
-                // Whoever has given the socket away may have asked for these.
+                // The socket's previous owner may have enabled `SO_PASSPIDFD`; close those descriptors.
                 (libc::SOL_SOCKET, SCM_PIDFD) => descriptors.for_each(drop),
                 (libc::SOL_SOCKET, libc::SCM_CREDENTIALS) if length >= size_of::<libc::ucred>() => {
                     received.sender = Some(data.cast::<libc::ucred>().read_unaligned());
@@ -113,11 +113,11 @@ fn receive_any(
     Ok((received, message.msg_flags))
 }
 
-/// The next peek begins so many bytes into what is unread, and each further one where the last has ended; with -1 all begin at
-/// the start.
+/// Sets `SO_PEEK_OFF`: the next peek starts `offset` bytes into the unread data, and each further one continues after
+/// the last. With -1, every peek starts at the beginning.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of setsockopt(2).
 pub fn peek_from(socket: BorrowedFd<'_>, offset: i32) -> io::Result<()> {
     // SAFETY: the kernel reads the four bytes of the local.
     check(i64::from(unsafe {
@@ -132,11 +132,11 @@ pub fn peek_from(socket: BorrowedFd<'_>, offset: i32) -> io::Result<()> {
     Ok(())
 }
 
-/// For the 253 descriptors that a message can have, credentials and a security label.
+/// Size of the control buffer: enough for the maximum of 253 descriptors, credentials and a security label.
 const CONTROL_BYTES: usize = 1536;
 
-/// A `sockaddr_un` and the zero that the kernel adds to the longest path.
+/// Size of a `sockaddr_un` plus the NUL that the kernel appends to a path of maximum length.
 const ADDRESS_BYTES: libc::socklen_t = 111;
 
-/// Of linux/socket.h.
+/// Control message type for a pidfd, from linux/socket.h.
 const SCM_PIDFD: libc::c_int = 4;

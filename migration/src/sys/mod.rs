@@ -1,8 +1,7 @@
-//! The kernel's hands: all `unsafe` code of the workspace.
+//! System call wrappers, which contain all `unsafe` code of the workspace.
 //!
-//! Every function here is one system call (or one fixed group of them) with checked types around it; none knows
-//! what it is used for. Numbers and layouts that libc lacks come from the kernel's uapi headers and are named where
-//! they stand.
+//! Every function is a type-safe wrapper around one system call or one fixed sequence of them, and contains no policy.
+//! Constants and layouts that libc lacks come from the kernel's uapi headers, whose names are given next to them.
 #![allow(unsafe_code)]
 
 pub mod accounts;
@@ -35,18 +34,18 @@ pub mod wait;
 use std::fmt;
 use std::io;
 
-/// A kernel error number, kept as a number because the program that moved must see exactly this one.
+/// A raw kernel error number. It stays a number because a migrated program must see exactly this value.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Errno(pub i32);
 
 impl Errno {
-    /// The calling thread's last error.
+    /// Returns the calling thread's `errno`.
     #[must_use]
     pub fn last() -> Errno {
         Errno(io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO))
     }
 
-    /// True when the error says that the task is gone.
+    /// Returns true if the error means that the task no longer exists (ESRCH).
     #[must_use]
     pub fn is_death(self) -> bool {
         self.0 == libc::ESRCH

@@ -1,4 +1,4 @@
-//! Namespaces, mounts and the children that live in them.
+//! Wrappers for namespaces, mounts, and forking children into them.
 
 use std::ffi::CString;
 use std::fs;
@@ -13,7 +13,7 @@ use std::ptr;
 
 use thiserror::Error;
 
-/// Leaves the kinds of namespaces in `flags` for fresh ones.
+/// Moves the caller into new namespaces of the kinds in `flags`.
 ///
 /// `PID` and `TIME` take effect for children only. `USER` and `TIME` need a single-threaded process; the others act
 /// on the calling thread, so a thread of its own can hold a network namespace.
@@ -25,7 +25,7 @@ pub fn unshare(flags: Flags) -> Result<(), NamespaceError> {
     check(unsafe { libc::unshare(flags.0) }).map(drop).map_err(NamespaceError::Unshare)
 }
 
-/// Enters the namespaces in `flags` that `fd` stands for: a file of `/proc/PID/ns`, or a pidfd.
+/// Enters the namespaces in `flags` that `fd` refers to, which is a file in `/proc/PID/ns` or a pidfd.
 ///
 /// # Errors
 /// [`NamespaceError::SetNs`].
@@ -36,7 +36,7 @@ pub fn setns(fd: BorrowedFd<'_>, flags: Flags) -> Result<(), NamespaceError> {
 
 /// Forks; the child runs `child` and exits with its result, without running exit handlers or destructors.
 ///
-/// Only for a single-threaded process: in a threaded one the child may find any lock taken for ever.
+/// Use it only in a single-threaded process; otherwise the child could inherit a lock that is never released.
 ///
 /// # Errors
 /// [`NamespaceError::Threaded`] with more than one thread, [`NamespaceError::Fork`] when the kernel refuses.
@@ -65,10 +65,10 @@ pub fn wait_child(child: ChildPid) -> Result<ExitStatus, NamespaceError> {
     wait(child.0, 0).map(|(_, status)| status)
 }
 
-/// Reaps one child that has ended, if there is one; a process that adopts orphans calls it until `None`.
+/// Reaps one exited child, if there is one. A process that adopts orphans calls this until it returns `None`.
 ///
 /// # Errors
-/// [`NamespaceError::Wait`] on anything but "no children" and "none has ended".
+/// [`NamespaceError::Wait`] for any error other than having no children.
 pub fn reap() -> Result<Option<(ChildPid, ExitStatus)>, NamespaceError> {
     match wait(-1, libc::WNOHANG) {
         Ok((0, _)) => Ok(None),
@@ -78,7 +78,7 @@ pub fn reap() -> Result<Option<(ChildPid, ExitStatus)>, NamespaceError> {
     }
 }
 
-/// Asks for SIGKILL when the thread that made this process ends.
+/// Requests SIGKILL for this process when the thread that created it exits (`PR_SET_PDEATHSIG`).
 ///
 /// # Errors
 /// [`NamespaceError::Control`].
@@ -86,7 +86,7 @@ pub fn die_with_parent() -> Result<(), NamespaceError> {
     control(libc::PR_SET_PDEATHSIG, libc::SIGKILL)
 }
 
-/// Makes this process the one that orphans below it are given to.
+/// Makes this process the subreaper that adopts its orphaned descendants.
 ///
 /// # Errors
 /// [`NamespaceError::Control`].
@@ -104,12 +104,12 @@ pub fn sethostname(name: &str) -> Result<(), NamespaceError> {
     check(result).map(drop).map_err(NamespaceError::Hostname)
 }
 
-/// Sets the clocks of the time namespace that the next child will live in, in seconds ahead of this machine's own.
+/// Sets the clock offsets, in seconds, of the time namespace in which the next child will start.
 ///
 /// To be called after [`unshare`] with [`Flags::TIME`] and before the first child.
 ///
 /// # Errors
-/// [`NamespaceError::Offsets`], with EACCES once a process lives there.
+/// [`NamespaceError::Offsets`], with EACCES once the namespace contains a process.
 pub fn set_clock_offsets(monotonic_s: i64, boottime_s: i64) -> Result<(), NamespaceError> {
     let offsets = format!("monotonic {monotonic_s} 0\nboottime {boottime_s} 0\n");
     fs::write("/proc/self/timens_offsets", offsets).map_err(NamespaceError::Offsets)
@@ -132,7 +132,7 @@ pub fn mount_data_tmpfs(at: &Path, options: &str) -> Result<(), NamespaceError> 
     raw_mount(Path::new("tmpfs"), at, Some("tmpfs"), flags, options)
 }
 
-/// Makes the tree at `from`, with all mounts below it, appear at `at` too.
+/// Bind-mounts the tree at `from`, including all mounts below it, at `at`.
 ///
 /// # Errors
 /// [`NamespaceError::Mount`].
@@ -140,7 +140,7 @@ pub fn bind(from: &Path, at: &Path) -> Result<(), NamespaceError> {
     raw_mount(from, at, None, libc::MS_BIND | libc::MS_REC, "")
 }
 
-/// Forbids writing through the bind mount at `at`; mounts below it keep their own right.
+/// Remounts the bind mount at `at` read-only. Mounts below it are not affected.
 ///
 /// # Errors
 /// [`NamespaceError::Mount`].
@@ -148,7 +148,7 @@ pub fn make_read_only(at: &Path) -> Result<(), NamespaceError> {
     raw_mount(Path::new("none"), at, None, libc::MS_REMOUNT | libc::MS_BIND | libc::MS_RDONLY, "")
 }
 
-/// Forbids writing to the mount at `at`, and programs, devices and set-uid bits on it.
+/// Remounts the mount at `at` read-only, with `nosuid`, `nodev` and `noexec`.
 ///
 /// # Errors
 /// [`NamespaceError::Mount`].
@@ -157,7 +157,7 @@ pub fn make_inert(at: &Path) -> Result<(), NamespaceError> {
     raw_mount(Path::new("none"), at, None, libc::MS_REMOUNT | libc::MS_BIND | flags, "")
 }
 
-/// Cuts every mount of this mount namespace off from those of other namespaces, in both directions.
+/// Makes all mounts of this namespace private, so that mount events propagate neither in nor out.
 ///
 /// # Errors
 /// [`NamespaceError::Mount`].
@@ -165,7 +165,7 @@ pub fn make_mounts_private() -> Result<(), NamespaceError> {
     raw_mount(Path::new("none"), Path::new("/"), None, libc::MS_REC | libc::MS_PRIVATE, "")
 }
 
-/// Takes the mount at `at` and all below it out of sight; it goes away when its last user does.
+/// Lazily unmounts the mount at `at` and all below it. It is freed when its last user is gone.
 ///
 /// # Errors
 /// [`NamespaceError::Umount`].
@@ -176,7 +176,7 @@ pub fn umount(at: &Path) -> Result<(), NamespaceError> {
     check(unsafe { libc::umount2(path.as_ptr(), libc::MNT_DETACH) }).map(drop).map_err(failed)
 }
 
-/// Makes the mount at `root` the root of this mount namespace; the former root appears at `former` below it.
+/// Makes the mount at `root` the root of this mount namespace, and moves the old root to `put_old` below it.
 ///
 /// # Errors
 /// [`NamespaceError::PivotRoot`], with EINVAL when `root` is not a mount point or mounts are still shared.
@@ -191,8 +191,8 @@ pub fn pivot_root(root: &Path, former: &Path) -> Result<(), NamespaceError> {
     std::env::set_current_dir("/").map_err(failed)
 }
 
-/// Moves the mount at `root` over the root of this mount namespace, which nothing reaches any more then. For a root that
-/// cannot be changed, as that of an initramfs.
+/// Moves the mount at `root` over the root of this mount namespace, which makes the old root unreachable. Use it where
+/// `pivot_root` fails, as on an initramfs.
 ///
 /// # Errors
 /// [`NamespaceError::PivotRoot`].
@@ -209,7 +209,7 @@ pub fn cover_root(root: &Path) -> Result<(), NamespaceError> {
 pub struct ChildPid(libc::pid_t);
 
 impl ChildPid {
-    /// The number in this process's pid namespace.
+    /// Returns the child's PID in this process's PID namespace.
     #[must_use]
     pub fn get(self) -> u32 {
         self.0.unsigned_abs()
@@ -221,21 +221,21 @@ impl ChildPid {
 pub struct Flags(libc::c_int);
 
 impl Flags {
-    /// Interfaces, addresses, ports, abstract Unix sockets.
+    /// Network namespace: interfaces, addresses, TCP and UDP ports, abstract Unix sockets.
     pub const NET: Flags = Flags(libc::CLONE_NEWNET);
-    /// Mount points.
+    /// Mount namespace.
     pub const MOUNT: Flags = Flags(libc::CLONE_NEWNS);
-    /// Host name.
+    /// UTS namespace: the host name.
     pub const UTS: Flags = Flags(libc::CLONE_NEWUTS);
-    /// System V and POSIX message queues, semaphores, shared memory.
+    /// IPC namespace: System V and POSIX message queues, semaphores, shared memory.
     pub const IPC: Flags = Flags(libc::CLONE_NEWIPC);
-    /// Process numbers, of children.
+    /// PID namespace; affects only children.
     pub const PID: Flags = Flags(libc::CLONE_NEWPID);
-    /// CLOCK_MONOTONIC and CLOCK_BOOTTIME, of children.
+    /// Time namespace (CLOCK_MONOTONIC and CLOCK_BOOTTIME); affects only children.
     pub const TIME: Flags = Flags(libc::CLONE_NEWTIME);
-    /// Users and capabilities.
+    /// User namespace: user IDs and capabilities.
     pub const USER: Flags = Flags(libc::CLONE_NEWUSER);
-    /// The view of the tree of control groups.
+    /// Cgroup namespace: the view of the cgroup tree.
     pub const CGROUP: Flags = Flags(libc::CLONE_NEWCGROUP);
 }
 
@@ -247,11 +247,11 @@ impl BitOr for Flags {
     }
 }
 
-/// What could not be done, with the kernel's reason as source.
+/// An error from a namespace, mount or fork operation, with the kernel's error as its source.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "each text says it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum NamespaceError {
-    #[error("cannot make new namespaces; this needs root (CAP_SYS_ADMIN)")]
+    #[error("cannot create new namespaces; this needs root (CAP_SYS_ADMIN)")]
     Unshare(#[source] io::Error),
     #[error("cannot enter a namespace")]
     SetNs(#[source] io::Error),
@@ -271,7 +271,7 @@ pub enum NamespaceError {
     Mount { what: PathBuf, at: PathBuf, source: io::Error },
     #[error("cannot unmount {at}")]
     Umount { at: PathBuf, source: io::Error },
-    #[error("cannot make {root} the root")]
+    #[error("cannot make {root} the root directory")]
     PivotRoot { root: PathBuf, source: io::Error },
 }
 

@@ -1,4 +1,4 @@
-//! Whoever opens a file waits until it is allowed to: fanotify(7) with permission events.
+//! Delays other processes' opens of a file until they are allowed, using fanotify(7) permission events.
 
 use std::fs::File;
 use std::mem;
@@ -7,27 +7,27 @@ use std::ptr;
 
 use super::{Errno, check};
 
-/// Somebody who waits for a file that is watched.
+/// A blocked attempt to open a watched file.
 #[derive(Debug)]
 pub struct Opening {
-    /// The process; 0 if it is not to be seen from here.
+    /// PID of the opening process, or 0 if it is not visible in this PID namespace.
     pub pid: u32,
-    /// The file. It must stay open until the answer.
+    /// The file being opened. Its descriptor must stay open until the response is sent.
     file: File,
 }
 
 impl Opening {
-    /// The file that the process opens.
+    /// Returns the file that the process is opening.
     #[must_use]
     pub fn file(&self) -> &File {
         &self.file
     }
 }
 
-/// A group of watched files. When it is closed, all who wait go on.
+/// Creates a fanotify group. Closing it lets all blocked opens proceed.
 ///
 /// # Errors
-/// The kernel's; EPERM where this process is not root of the machine.
+/// The errno of fanotify_init(2); EPERM if this process is not root in the initial user namespace.
 pub fn group() -> Result<OwnedFd, Errno> {
     let flags = libc::FAN_CLASS_CONTENT | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK;
     // SAFETY: no memory is passed.
@@ -37,10 +37,10 @@ pub fn group() -> Result<OwnedFd, Errno> {
     Ok(unsafe { OwnedFd::from_raw_fd(group) })
 }
 
-/// Has whoever opens this file wait from now on, this process, too.
+/// Makes every future open of this file block until it is allowed, including opens by this process.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of fanotify_mark(2).
 pub fn watch(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
     mark(group, libc::FAN_MARK_ADD, file)
 }
@@ -48,7 +48,7 @@ pub fn watch(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
 /// Undoes [`watch`].
 ///
 /// # Errors
-/// The kernel's; ENOENT if the file is not watched.
+/// The errno of fanotify_mark(2); ENOENT if the file is not watched.
 pub fn unwatch(group: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
     mark(group, libc::FAN_MARK_REMOVE, file)
 }
@@ -60,15 +60,15 @@ fn mark(group: BorrowedFd<'_>, action: u32, file: BorrowedFd<'_>) -> Result<(), 
     check(i64::from(marked)).map(drop)
 }
 
-/// The next one who waits, or `None` when nobody does.
+/// Returns the next blocked open, or `None` if there is none.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of read(2).
 pub fn next(group: BorrowedFd<'_>) -> Result<Option<Opening>, Errno> {
     // SAFETY: the structure is plain data.
     let mut event: libc::fanotify_event_metadata = unsafe { mem::zeroed() };
     let size = mem::size_of_val(&event);
-    // SAFETY: the kernel writes no more than so many bytes to the local, which is one event.
+    // SAFETY: the kernel writes at most `size` bytes, one event, to the local.
     let got = unsafe { libc::read(group.as_raw_fd(), (&raw mut event).cast(), size) };
     match check(got as i64) {
         Ok(_) if event.fd >= 0 => {}
@@ -80,10 +80,10 @@ pub fn next(group: BorrowedFd<'_>) -> Result<Option<Opening>, Errno> {
     Ok(Some(Opening { pid: event.pid.unsigned_abs(), file }))
 }
 
-/// Lets somebody have the file.
+/// Allows a blocked open to proceed.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of write(2).
 pub fn allow(group: BorrowedFd<'_>, opening: &Opening) -> Result<(), Errno> {
     let response = libc::fanotify_response { fd: opening.file.as_raw_fd(), response: libc::FAN_ALLOW };
     // SAFETY: the kernel reads the local, of this size.
@@ -92,7 +92,7 @@ pub fn allow(group: BorrowedFd<'_>, opening: &Opening) -> Result<(), Errno> {
     check(written as i64).map(drop)
 }
 
-/// How the kernel opens the files of events for this process.
+/// The flags with which the kernel opens the file descriptors that it passes in events.
 const EVENT_FILES: i32 = libc::O_RDONLY | libc::O_CLOEXEC;
 
 #[cfg(test)]
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn whoever_opens_a_watched_file_waits() {
-        let Ok(group) = group() else { return println!("this needs root of the machine") };
+        let Ok(group) = group() else { return println!("skipped: fanotify needs root in the initial user namespace") };
         let file = tempfile::NamedTempFile::new().unwrap();
         watch(group.as_fd(), file.as_file().as_fd()).unwrap();
         assert!(next(group.as_fd()).unwrap().is_none());

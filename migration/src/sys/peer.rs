@@ -1,13 +1,13 @@
-//! Who is at the other end of a Unix socket.
+//! Credentials of the peer of a Unix socket.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use super::{Errno, check};
 
-/// The supplementary groups that the other end had when it connected.
+/// Returns the supplementary groups that the peer had when it connected.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of getsockopt(2).
 pub fn groups(socket: BorrowedFd<'_>) -> Result<Vec<u32>, Errno> {
     let mut groups: Vec<libc::gid_t> = vec![0; GROUPS_MAX];
     let mut bytes = libc::socklen_t::try_from(size_of_val(groups.as_slice())).unwrap_or(libc::socklen_t::MAX);
@@ -25,10 +25,10 @@ pub fn groups(socket: BorrowedFd<'_>) -> Result<Vec<u32>, Errno> {
     Ok(groups)
 }
 
-/// Of asm-generic/socket.h.
+/// Socket option for the peer's groups, from asm-generic/socket.h.
 const SO_PEERGROUPS: libc::c_int = 59;
 
-/// NGROUPS_MAX of the kernel.
+/// The kernel's NGROUPS_MAX.
 const GROUPS_MAX: usize = 65_536;
 
 #[cfg(test)]

@@ -1,33 +1,33 @@
-//! Descriptors of processes: no pid reuse, and a way to fetch another process's descriptors.
+//! Wrappers for pidfds, which refer to a process without the risk of PID reuse and can duplicate its descriptors.
 
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use super::{Errno, check};
 
-/// pidfd_open(2).
+/// Opens a pidfd for a process.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of pidfd_open(2).
 pub fn open(pid: u32) -> Result<OwnedFd, Errno> {
     // SAFETY: no memory is passed.
     let fd = check(unsafe { libc::syscall(libc::SYS_pidfd_open, pid.cast_signed(), 0) })?;
     owned(fd)
 }
 
-/// A duplicate of the other process's descriptor `fd`, close-on-exec here.
+/// Duplicates the other process's descriptor `fd` into this process, close-on-exec.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of pidfd_getfd(2).
 pub fn get_fd(pidfd: BorrowedFd<'_>, fd: RawFd) -> Result<OwnedFd, Errno> {
     // SAFETY: no memory is passed.
     let copy = check(unsafe { libc::syscall(libc::SYS_pidfd_getfd, pidfd.as_raw_fd(), fd, 0) })?;
     owned(copy)
 }
 
-/// pidfd_send_signal(2).
+/// Sends a signal to the process that a pidfd refers to.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of pidfd_send_signal(2).
 pub fn send_signal(pidfd: BorrowedFd<'_>, signal: i32) -> Result<(), Errno> {
     // SAFETY: no siginfo is passed.
     check(unsafe {

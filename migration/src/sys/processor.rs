@@ -1,20 +1,20 @@
-//! What the instructions of a processor tell that no safe function gives.
+//! CPU queries that need `unsafe` instructions.
 
 use std::arch::x86_64::{__cpuid, _xgetbv};
 
-/// The state components that the kernel has switched on for programs (XCR0). Without XSAVE these are x87 and SSE.
+/// Returns the state components that the kernel has enabled for programs (XCR0). Without XSAVE these are x87 and SSE.
 #[must_use]
 pub fn enabled_components() -> u64 {
     if __cpuid(1).ecx & OSXSAVE == 0 {
         return X87_AND_SSE;
     }
-    // SAFETY: the kernel has switched XSAVE on, and with it the instruction.
+    // SAFETY: the kernel has enabled XSAVE, so `xgetbv` is available.
     unsafe { read() }
 }
 
 #[target_feature(enable = "xsave")]
 fn read() -> u64 {
-    // SAFETY: register 0 is there on every processor with XSAVE.
+    // SAFETY: XCR0 exists on every CPU with XSAVE.
     unsafe { _xgetbv(0) }
 }
 

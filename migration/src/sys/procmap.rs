@@ -1,4 +1,5 @@
-//! Asking for the mapping at one address, which costs as much as a small call; reading all of `/proc/PID/maps` does not.
+//! Looks up the mapping at one address with `PROCMAP_QUERY`, which is much cheaper than reading all of
+//! `/proc/PID/maps`.
 
 use std::fs::File;
 use std::ops::Range;
@@ -6,13 +7,14 @@ use std::os::fd::AsRawFd;
 
 use super::{Errno, check};
 
-/// A mapping of the process whose `maps` file this is, if there is one at this address; and its `PROT_*` bits.
+/// Returns the range and `PROT_*` bits of the mapping at `addr`, if there is one, in the process that `maps` belongs
+/// to.
 ///
 /// # Errors
-/// The kernel's; ENOTTY before Linux 6.11.
+/// The errno of the ioctl; ENOTTY before Linux 6.11.
 pub fn find(maps: &File, addr: u64) -> Result<Option<(Range<u64>, u32)>, Errno> {
     let mut query = Query { size: size_of::<Query>() as u64, addr, ..Query::default() };
-    // SAFETY: the structure has the size that it names, and no buffers for names.
+    // SAFETY: the structure's `size` field is correct, and it points to no name buffers.
     let asked = unsafe { libc::ioctl(maps.as_raw_fd(), PROCMAP_QUERY, &raw mut query) };
     match check(asked.into()) {
         Ok(_) => Ok(Some((query.start..query.end, (query.vma_flags & PROTECTION) as u32))),
@@ -40,7 +42,7 @@ struct Query {
 }
 
 const PROCMAP_QUERY: libc::c_ulong = 0xc068_6611;
-/// The flags for reading, writing and executing have the values of `PROT_*`.
+/// Mask for the read, write and execute flags, which have the same values as `PROT_*`.
 const PROTECTION: u64 = 7;
 
 #[cfg(test)]

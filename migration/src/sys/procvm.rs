@@ -1,14 +1,15 @@
-//! Copying memory between this process and another one, or what only the kernel can copy.
+//! Copies memory between this process and another one, and reads memory that only the kernel can copy.
 
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
 
 use super::{Errno, check};
 
-/// Reads memory of this process that a debugger cannot read, such as `[vvar]`; at most as much as a pipe always takes.
+/// Reads memory of this process that a debugger cannot read, such as `[vvar]`, by copying it through a pipe. At most
+/// `PIPE_BUF` bytes.
 ///
 /// # Errors
-/// The kernel's; EFAULT where nothing is.
+/// The kernel's error; EFAULT if the address is not mapped.
 pub fn read_own(addr: u64, buffer: &mut [u8]) -> io::Result<()> {
     if buffer.len() > libc::PIPE_BUF {
         return Err(io::ErrorKind::InvalidInput.into());
@@ -21,13 +22,13 @@ pub fn read_own(addr: u64, buffer: &mut [u8]) -> io::Result<()> {
     reader.read_exact(buffer)
 }
 
-/// Reads as the other process could: EFAULT where it has no read permission.
+/// Reads another process's memory, honouring its page protection: EFAULT where it has no read permission.
 ///
 /// Blocks while a page is missing behind a userfaultfd, so it must not be used on such ranges by the thread that
 /// serves the faults.
 ///
 /// # Errors
-/// The kernel's; EFAULT when not all bytes could be read.
+/// The errno of process_vm_readv(2); EFAULT after a partial read.
 pub fn read(pid: u32, addr: u64, buffer: &mut [u8]) -> Result<(), Errno> {
     if buffer.is_empty() {
         return Ok(());
@@ -44,10 +45,10 @@ pub fn read(pid: u32, addr: u64, buffer: &mut [u8]) -> Result<(), Errno> {
     if done == buffer.len() as u64 { Ok(()) } else { Err(Errno(libc::EFAULT)) }
 }
 
-/// Writes as the other process could: EFAULT where it has no write permission.
+/// Writes another process's memory, honouring its page protection: EFAULT where it has no write permission.
 ///
 /// # Errors
-/// The kernel's; EFAULT when not all bytes could be written.
+/// The errno of process_vm_writev(2); EFAULT after a partial write.
 pub fn write(pid: u32, addr: u64, data: &[u8]) -> Result<(), Errno> {
     if data.is_empty() {
         return Ok(());

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::signal::bit;
 use super::{Errno, check};
 
-/// General registers as `PTRACE_GETREGS` gives them (`struct user_regs_struct`), a plain wire type.
+/// The general-purpose registers as `PTRACE_GETREGS` returns them (`struct user_regs_struct`). Also sent over the wire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[repr(C)]
 #[allow(missing_docs)]
@@ -27,7 +27,7 @@ pub struct Registers {
     pub rdx: u64,
     pub rsi: u64,
     pub rdi: u64,
-    /// The number of the system call that the task is in, or -1: then the kernel restarts nothing.
+    /// The number of the system call that the task is in, or -1, in which case the kernel restarts nothing.
     pub orig_rax: u64,
     pub rip: u64,
     pub cs: u64,
@@ -43,13 +43,13 @@ pub struct Registers {
 }
 
 impl Registers {
-    /// The arguments of the system call that the task is in.
+    /// Returns the arguments of the system call that the task is in.
     #[must_use]
     pub fn arguments(&self) -> [u64; 6] {
         [self.rdi, self.rsi, self.rdx, self.r10, self.r8, self.r9]
     }
 
-    /// The same registers with other arguments.
+    /// Returns these registers with different system call arguments.
     #[must_use]
     pub fn with_arguments(self, [rdi, rsi, rdx, r10, r8, r9]: [u64; 6]) -> Registers {
         Registers { rdi, rsi, rdx, r10, r8, r9, ..self }
@@ -59,74 +59,77 @@ impl Registers {
 /// `orig_rax` of a task that is in no system call.
 pub const NO_CALL: u64 = u64::MAX;
 
-/// In `rax` of a stopped task: its call is made again unless a handler without SA_RESTART ran (the kernel's
-/// ERESTARTSYS; these four are in its `include/linux/errno.h`).
+/// ERESTARTSYS in `rax` of a stopped task: the call is restarted unless a handler without SA_RESTART ran. This and the
+/// next three codes are from the kernel's `include/linux/errno.h`.
 pub const RESTART_IF_WANTED: i64 = -512;
 
-/// It is made again in any case (ERESTARTNOINTR).
+/// ERESTARTNOINTR: the call is always restarted.
 pub const RESTART_ALWAYS: i64 = -513;
 
-/// It is made again unless a handler ran (ERESTARTNOHAND).
+/// ERESTARTNOHAND: the call is restarted unless a handler ran.
 pub const RESTART_WITHOUT_HANDLER: i64 = -514;
 
-/// It goes on by restart_syscall(2), with what the task's restart block holds (ERESTART_RESTARTBLOCK).
+/// ERESTART_RESTARTBLOCK: the call is continued by restart_syscall(2), using the task's restart block.
 pub const RESTART_BLOCK: i64 = -516;
 
-/// A raw `siginfo_t`: 128 bytes, passed on and never interpreted beyond its first three words.
+/// A raw 128-byte `siginfo_t`. It is passed on unchanged, and only its first few fields are interpreted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SigInfo(pub [u8; 128]);
 
 impl SigInfo {
-    /// From the form in which it travels; `None` unless that has its length and the number of a signal.
+    /// Parses the wire form. Returns `None` unless it has the right length and a valid signal number.
     #[must_use]
     pub fn of(raw: &[u8]) -> Option<SigInfo> {
         raw.try_into().ok().map(SigInfo).filter(|info| (1..=64).contains(&info.signo()))
     }
 
-    /// Signal number.
+    /// Returns the signal number.
     #[must_use]
     pub fn signo(&self) -> i32 {
         self.word(0)
     }
 
-    /// `si_code`: above zero when the kernel sent it for a fault, timer or child.
+    /// Returns `si_code`, which is positive if the kernel sent the signal for a fault, timer or child.
     #[must_use]
     pub fn code(&self) -> i32 {
         self.word(8)
     }
 
-    /// Whether it was sent to the whole process, as far as its code tells. The kernel delivers those of the thread first.
+    /// Returns whether the signal was sent to the whole process, judging by its code. The kernel delivers
+    /// thread-directed signals first.
     #[must_use]
     pub fn is_for_process(&self) -> bool {
         self.code() != libc::SI_TKILL
     }
 
-    /// Whether an instruction has raised it, which raises it again when it is executed again.
+    /// Returns whether a faulting instruction raised the signal, so that re-executing it raises the signal again.
     #[must_use]
     pub fn is_fault(&self) -> bool {
         self.code() > 0 && bit(self.signo()) & FAULTS != 0
     }
 
-    /// What a fault was about (`si_addr`).
+    /// Returns the faulting address (`si_addr`).
     #[must_use]
     pub fn address(&self) -> u64 {
         self.0[16..24].first_chunk().map_or(0, |word| u64::from_ne_bytes(*word))
     }
 
-    /// Whether it is the trap behind a single step or of [`set_breakpoint`]. Where a step ends a system call, as
-    /// `rt_sigreturn`, the kernel gives it the code of a breakpoint (measured); a program's own `int3` has none of them.
+    /// Returns whether this is the trap after a single step or from [`set_breakpoint`]. If a step completes a system
+    /// call such as `rt_sigreturn`, the kernel uses the breakpoint code. A program's own `int3` has none of these
+    /// codes.
     #[must_use]
     pub fn is_step(&self) -> bool {
         self.signo() == libc::SIGTRAP && [TRAP_TRACE, TRAP_BRKPT, TRAP_HWBKPT].contains(&self.code())
     }
 
-    /// The sender, for signals that have one; 0 if it is in a pid namespace that the receiver does not see.
+    /// Returns the sender's PID, for signals that have one; 0 if the sender is not visible in the receiver's PID
+    /// namespace.
     #[must_use]
     pub fn sender(&self) -> i32 {
         self.word(16)
     }
 
-    /// The payload of a queued signal (`si_value` as an integer, at offset 24 on x86_64).
+    /// Returns the payload of a queued signal (`si_value` as an integer, at offset 24 on x86_64).
     #[must_use]
     pub fn value(&self) -> i32 {
         self.word(24)
@@ -148,22 +151,22 @@ impl std::fmt::Debug for SigInfo {
 pub struct RseqArea {
     /// Address of `struct rseq`; 0 when none is registered.
     pub pointer: u64,
-    /// Its size as registered.
+    /// The registered size of the structure.
     pub size: u32,
     /// The abort signature.
     pub signature: u32,
 }
 
-/// How a stopped task goes on.
+/// The way in which a stopped task is resumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resume {
-    /// Until the next event.
+    /// Run until the next event.
     Cont,
-    /// Until the next system call entry or exit.
+    /// Run until the next system call entry or exit.
     Syscall,
-    /// One instruction.
+    /// Execute one instruction.
     Step,
-    /// Stay in group-stop but hear SIGCONT.
+    /// Stay in the group-stop, but report SIGCONT (`PTRACE_LISTEN`).
     Listen,
 }
 
@@ -175,11 +178,11 @@ pub const OPTIONS: u64 = (libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACEEXEC
     | libc::PTRACE_O_TRACESECCOMP) as u64;
 
-/// Kill the task when its tracer dies: set from commit on, never before.
+/// Option that kills the task when its tracer dies. It must not be set on the original before the migration commits.
 pub const EXIT_KILL: u64 = libc::PTRACE_O_EXITKILL as u64;
 
-/// The task's seccomp filters do not look at its calls: for calls that the tracer makes in it. Needs CAP_SYS_ADMIN, and a
-/// tracer that has no filter itself (ptrace(2), PTRACE_O_SUSPEND_SECCOMP).
+/// Option that suspends the task's seccomp filters, for injected calls. It needs CAP_SYS_ADMIN and a tracer that has no
+/// filter itself (ptrace(2), PTRACE_O_SUSPEND_SECCOMP).
 pub const SUSPEND_FILTER: u64 = 1 << 21;
 
 const PTRACE_GETSIGMASK: u32 = 0x420a;
@@ -198,7 +201,7 @@ fn request(op: u32, tid: u32, addr: u64, data: u64) -> Result<u64, Errno> {
 /// Attaches without stopping the task. Fails with EPERM when the task is already traced.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn seize(tid: u32, options: u64) -> Result<(), Errno> {
     request(libc::PTRACE_SEIZE, tid, 0, options).map(drop)
 }
@@ -206,7 +209,7 @@ pub fn seize(tid: u32, options: u64) -> Result<(), Errno> {
 /// Changes the options of a stopped task.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn set_options(tid: u32, options: u64) -> Result<(), Errno> {
     request(libc::PTRACE_SETOPTIONS, tid, 0, options).map(drop)
 }
@@ -214,15 +217,15 @@ pub fn set_options(tid: u32, options: u64) -> Result<(), Errno> {
 /// Asks a running task to stop; the stop is reported by wait.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn interrupt(tid: u32) -> Result<(), Errno> {
     request(libc::PTRACE_INTERRUPT, tid, 0, 0).map(drop)
 }
 
-/// Lets a stopped task go on, delivering `signal` (0: none).
+/// Resumes a stopped task, delivering `signal` (0 for none).
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn resume(tid: u32, how: Resume, signal: i32) -> Result<(), Errno> {
     let op = match how {
         Resume::Cont => libc::PTRACE_CONT,
@@ -233,43 +236,42 @@ pub fn resume(tid: u32, how: Resume, signal: i32) -> Result<(), Errno> {
     request(op, tid, 0, u64::from(signal.unsigned_abs())).map(drop)
 }
 
-/// Has a stopped task stop at an address before it executes what stands there, or nowhere any more. The processor looks for
-/// it, and other tasks do not notice.
+/// Sets a hardware breakpoint in a stopped task, or clears it with `None`. Other tasks are not affected.
 ///
 /// # Errors
-/// The kernel's, also when the processor has no such breakpoints.
+/// The errno of ptrace(2), also if the CPU has no hardware breakpoints.
 pub fn set_breakpoint(tid: u32, address: Option<u64>) -> Result<(), Errno> {
     let registers = mem::offset_of!(libc::user, u_debugreg) as u64;
     let register = |number: u64| registers + 8 * number;
     if let Some(address) = address {
         request(libc::PTRACE_POKEUSER, tid, register(0), address)?;
     }
-    // The first one, for this task, when the instruction is executed.
+    // Bit 0 of DR7 enables breakpoint 0 for this task, triggered on execution.
     request(libc::PTRACE_POKEUSER, tid, register(7), address.is_some().into()).map(drop)
 }
 
-/// Lets a stopped task go and forgets it.
+/// Detaches from a stopped task, delivering `signal` (0 for none).
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn detach(tid: u32, signal: i32) -> Result<(), Errno> {
     request(libc::PTRACE_DETACH, tid, 0, u64::from(signal.unsigned_abs())).map(drop)
 }
 
-/// The number that belongs to the last event: a new task's id, an exit status, the filter's data.
+/// Returns the message of the last ptrace event: a new task's ID, an exit status, or the seccomp filter's data.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn event_message(tid: u32) -> Result<u64, Errno> {
     let mut message = 0u64;
     request(libc::PTRACE_GETEVENTMSG, tid, 0, (&raw mut message) as u64)?;
     Ok(message)
 }
 
-/// General registers of a stopped task.
+/// Reads the general-purpose registers of a stopped task.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn registers(tid: u32) -> Result<Registers, Errno> {
     let mut regs = Registers::default();
     let mut iov = libc::iovec { iov_base: (&raw mut regs).cast(), iov_len: mem::size_of::<Registers>() };
@@ -277,44 +279,45 @@ pub fn registers(tid: u32) -> Result<Registers, Errno> {
     Ok(regs)
 }
 
-/// Sets them, with fs and gs base.
+/// Writes the general-purpose registers, including the fs and gs base.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn set_registers(tid: u32, regs: &Registers) -> Result<(), Errno> {
     let mut copy = *regs;
     let mut iov = libc::iovec { iov_base: (&raw mut copy).cast(), iov_len: mem::size_of::<Registers>() };
     request(libc::PTRACE_SETREGSET, tid, NT_PRSTATUS, (&raw mut iov) as u64).map(drop)
 }
 
-/// The whole XSAVE area: x87, SSE, AVX, AVX-512, PKRU.
+/// Reads the whole XSAVE area: x87, SSE, AVX, AVX-512, PKRU.
 ///
 /// # Errors
-/// The kernel's; ENODEV: this processor has none.
+/// The errno of ptrace(2); ENODEV if this CPU has no XSAVE.
 pub fn xstate(tid: u32) -> Result<Vec<u8>, Errno> {
     register_set(tid, NT_X86_XSTATE, XSTATE_BYTES_MAX)
 }
 
-/// Sets it. EFAULT: shorter than this processor's area; EINVAL: a component that this processor lacks.
+/// Writes the XSAVE area. Fails with EFAULT if it is shorter than this CPU's, and with EINVAL if it has a component
+/// that this CPU lacks.
 ///
 /// # Errors
-/// The kernel's; ENODEV: this processor has none.
+/// The errno of ptrace(2); ENODEV if this CPU has no XSAVE.
 pub fn set_xstate(tid: u32, area: &[u8]) -> Result<(), Errno> {
     set_register_set(tid, NT_X86_XSTATE, area)
 }
 
-/// x87 and SSE registers, in the format of FXSAVE: the first part of an XSAVE area.
+/// Reads the x87 and SSE registers in FXSAVE format, which is the first part of an XSAVE area.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn fxstate(tid: u32) -> Result<Vec<u8>, Errno> {
     register_set(tid, NT_PRFPREG, FXSTATE_BYTES)
 }
 
-/// Sets them from an area that begins with them.
+/// Writes the x87 and SSE registers from the start of an FXSAVE or XSAVE area.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn set_fxstate(tid: u32, area: &[u8]) -> Result<(), Errno> {
     set_register_set(tid, NT_PRFPREG, area.get(..FXSTATE_BYTES).ok_or(Errno(libc::EINVAL))?)
 }
@@ -332,39 +335,39 @@ fn set_register_set(tid: u32, which: u64, area: &[u8]) -> Result<(), Errno> {
     request(libc::PTRACE_SETREGSET, tid, which, (&raw mut iov) as u64).map(drop)
 }
 
-/// The blocked signals of a stopped task, bit n-1 for signal n.
+/// Reads the signal mask of a stopped task, with bit n-1 for signal n.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn signal_mask(tid: u32) -> Result<u64, Errno> {
     let mut mask = 0u64;
     request(PTRACE_GETSIGMASK, tid, 8, (&raw mut mask) as u64)?;
     Ok(mask)
 }
 
-/// Sets them.
+/// Sets the signal mask of a stopped task.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn set_signal_mask(tid: u32, mask: u64) -> Result<(), Errno> {
     let copy = mask;
     request(PTRACE_SETSIGMASK, tid, 8, (&raw const copy) as u64).map(drop)
 }
 
-/// What is known of the signal at whose delivery the task stopped. EINVAL in a group-stop.
+/// Reads the `siginfo` of the signal whose delivery stopped the task. Fails with EINVAL in a group-stop.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn signal_info(tid: u32) -> Result<SigInfo, Errno> {
     let mut info = SigInfo([0; 128]);
     request(libc::PTRACE_GETSIGINFO, tid, 0, (&raw mut info.0) as u64)?;
     Ok(info)
 }
 
-/// Replaces it: the only way to give a signal the `si_code` of a kernel's one.
+/// Replaces the `siginfo` of the signal being delivered. This is the only way to give a signal a kernel `si_code`.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn set_signal_info(tid: u32, info: &SigInfo) -> Result<(), Errno> {
     let copy = *info;
     request(libc::PTRACE_SETSIGINFO, tid, 0, (&raw const copy.0) as u64).map(drop)
@@ -379,10 +382,11 @@ pub enum Queue {
     Process,
 }
 
-/// Up to so many of the signals that wait, oldest first, without taking them. The time grows by the square of their number.
+/// Returns up to `count_max` pending signals, oldest first, without dequeueing them. The time is quadratic in their
+/// number.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn pending_signals(tid: u32, queue: Queue, count_max: usize) -> Result<Vec<SigInfo>, Errno> {
     #[repr(C)]
     struct Args {
@@ -403,10 +407,10 @@ pub fn pending_signals(tid: u32, queue: Queue, count_max: usize) -> Result<Vec<S
     Ok(found)
 }
 
-/// The rseq registration of a stopped task.
+/// Reads the rseq registration of a stopped task.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of ptrace(2).
 pub fn rseq_area(tid: u32) -> Result<RseqArea, Errno> {
     #[repr(C)]
     #[derive(Default)]
@@ -423,10 +427,10 @@ pub fn rseq_area(tid: u32) -> Result<RseqArea, Errno> {
     Ok(RseqArea { pointer: found.pointer, size: found.size, signature: found.signature })
 }
 
-/// Head and length of a thread's robust futex list, as `set_robust_list` was told.
+/// Returns the head and length of a thread's robust futex list, as passed to `set_robust_list`.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of get_robust_list(2).
 pub fn robust_list(tid: u32) -> Result<(u64, u64), Errno> {
     let (mut head, mut len) = (0u64, 0u64);
     // SAFETY: the kernel writes one word to each of the two locals.
@@ -436,18 +440,19 @@ pub fn robust_list(tid: u32) -> Result<(u64, u64), Errno> {
     Ok((head, len))
 }
 
-/// What FXSAVE writes.
+/// Size of an FXSAVE area.
 const FXSTATE_BYTES: usize = 512;
 
-/// Larger than any XSAVE area of an x86_64 processor (AMX included: about 11 KiB).
+/// Buffer size that exceeds the XSAVE area of any x86_64 CPU (about 11 KiB with AMX).
 const XSTATE_BYTES_MAX: usize = 16 * 1024;
 
-/// `si_code` of the trap behind a single step that ends a system call, and behind any other.
+/// The `si_code` values of SIGTRAP after a single step over a system call, after any other step, and at a hardware
+/// breakpoint.
 const TRAP_BRKPT: i32 = 1;
 const TRAP_TRACE: i32 = 2;
 const TRAP_HWBKPT: i32 = 4;
 
-/// Signals that instructions raise. Were one of these blocked when the kernel raises it, it would take the program's
-/// handler away.
+/// Signals that faulting instructions raise. If one is blocked when it is raised, the kernel resets the program's
+/// handler for it.
 pub const FAULTS: u64 =
     bit(libc::SIGSEGV) | bit(libc::SIGBUS) | bit(libc::SIGILL) | bit(libc::SIGFPE) | bit(libc::SIGTRAP);

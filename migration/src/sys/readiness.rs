@@ -9,18 +9,18 @@ use tokio::io::unix::AsyncFd;
 
 use super::untrusted::Untrusted;
 
-/// Registers a descriptor with the running event loop, to hear when it is readable.
+/// Registers a descriptor with the running event loop for read readiness.
 ///
 /// # Errors
-/// When it cannot be polled.
+/// Fails if the descriptor cannot be polled.
 pub fn readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     register(fd, Interest::READABLE)
 }
 
-/// The same, to hear when it is writable or its other end is closed.
+/// Registers a descriptor for write readiness, which also reports that its other end is closed.
 ///
 /// # Errors
-/// When it cannot be polled.
+/// Fails if the descriptor cannot be polled.
 pub fn writable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     register(fd, Interest::WRITABLE)
 }
@@ -28,7 +28,7 @@ pub fn writable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 /// Registers a descriptor that is closed in the background, for reading and optionally for writing.
 ///
 /// # Errors
-/// When it cannot be polled.
+/// Fails if the descriptor cannot be polled.
 pub fn untrusted(fd: Untrusted, writes: bool) -> io::Result<AsyncFd<Untrusted>> {
     let interest = if writes { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
     // SAFETY: an Untrusted keeps its descriptor open and the same for as long as the AsyncFd owns it.

@@ -4,32 +4,34 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use super::{Errno, check};
 
-/// A system call that waits for an answer.
+/// A trapped system call that waits for a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Notification {
-    /// Names the call until it is answered.
+    /// Notification ID, valid until the reply is sent.
     pub id: u64,
     /// The calling thread, in the reader's pid namespace.
     pub tid: u32,
-    /// The number of the call.
+    /// The system call number.
     pub nr: u32,
-    /// Address behind the `syscall` instruction.
+    /// Address of the instruction after the `syscall`.
     pub rip: u64,
-    /// Its arguments.
+    /// The system call arguments.
     pub args: [u64; 6],
 }
 
-/// How the call ends.
+/// The reply to a trapped system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// It returns this value; a negative one down to -4095 is an error, -512 to -516 ask the kernel for a restart.
+    /// The call returns this value. Values from -4095 to -1 are errors, and -512 to -516 make the kernel restart the
+    /// call.
     Return(i64),
-    /// The kernel executes it after all. Only for calls without pointers that matter.
+    /// The kernel executes the call itself. Safe only if the decision does not depend on memory that the arguments
+    /// point to.
     Continue,
 }
 
-/// `SECCOMP_FILTER_FLAG_NEW_LISTENER | SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV`: without the second, a signal makes
-/// one call be notified twice (measured), so it would be executed twice.
+/// `SECCOMP_FILTER_FLAG_NEW_LISTENER | SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV`. Without the second flag, a signal can
+/// cause two notifications for one call, which would then be executed twice.
 pub const LISTENER_FLAGS: u64 = 1 << 3 | 1 << 5;
 
 /// `SECCOMP_FILTER_FLAG_TSYNC | SECCOMP_FILTER_FLAG_TSYNC_ESRCH`: a further filter is for all threads, or the call fails.
@@ -38,10 +40,10 @@ pub const ALL_THREADS_FLAGS: u32 = 1 | 1 << 4;
 /// `SECCOMP_SET_MODE_FILTER`.
 pub const SET_MODE_FILTER: u64 = 1;
 
-/// Takes the next notification; `None` when the caller died or was interrupted before it could be taken.
+/// Receives the next notification. Returns `None` if the calling thread died or was interrupted first.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of the ioctl.
 pub fn receive(listener: BorrowedFd<'_>) -> Result<Option<Notification>, Errno> {
     // SAFETY: plain data; the kernel demands that it be all zero.
     let mut raw: libc::seccomp_notif = unsafe { std::mem::zeroed() };
@@ -60,10 +62,10 @@ pub fn receive(listener: BorrowedFd<'_>) -> Result<Option<Notification>, Errno> 
     }))
 }
 
-/// Answers a notification; ENOENT: the caller was killed meanwhile.
+/// Replies to a notification. Fails with ENOENT if the calling thread has been killed in the meantime.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of the ioctl.
 pub fn answer(listener: BorrowedFd<'_>, id: u64, answer: Answer) -> Result<(), Errno> {
     let mut raw = libc::seccomp_notif_resp { id, val: 0, error: 0, flags: 0 };
     match answer {
@@ -75,10 +77,10 @@ pub fn answer(listener: BorrowedFd<'_>, id: u64, answer: Answer) -> Result<(), E
     check(i64::from(unsafe { libc::ioctl(listener.as_raw_fd(), NOTIF_SEND, &raw mut raw) })).map(drop)
 }
 
-/// Lets the kernel wake the other side on this processor: 4.5 instead of 6.4 us for a call, measured.
+/// Lets the kernel wake the other side on the current CPU, which lowers the latency of a trapped call.
 ///
 /// # Errors
-/// The kernel's; EINVAL before Linux 6.6.
+/// The errno of the ioctl; EINVAL before Linux 6.6.
 pub fn wake_on_this_cpu(listener: BorrowedFd<'_>) -> Result<(), Errno> {
     // SAFETY: the request takes a number, not a pointer.
     check(i64::from(unsafe { libc::ioctl(listener.as_raw_fd(), NOTIF_SET_FLAGS, 1u64) })).map(drop)

@@ -1,24 +1,26 @@
-//! Sending signals, and hearing SIGCHLD through a descriptor.
+//! Sends signals, and receives SIGCHLD through a signalfd.
 
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use super::ptrace::SigInfo;
 use super::{Errno, check};
 
-/// Of a signal in a mask.
+/// Returns the bit that represents a signal in a signal set.
 #[must_use]
 pub const fn bit(number: i32) -> u64 {
     1 << (number - 1)
 }
 
-/// The signals that are queued, each in its order, where others of one number become one.
+/// The real-time signals. They are queued in order, while pending instances of other signals are merged.
 pub const REAL_TIME: u64 = u64::MAX << 31;
 
-/// The signals whose default action is none. The kernel drops those that wait when that action is set, even if it was theirs before.
+/// The signals that are ignored by default. Setting their action to the default discards pending ones, even if it was
+/// the default already.
 pub const IGNORED_BY_DEFAULT: u64 =
     bit(libc::SIGCHLD) | bit(libc::SIGCONT) | bit(libc::SIGURG) | bit(libc::SIGWINCH);
 
-/// The signals for whose core dump a program comes home: all that dump core by default but SIGTRAP, which homing's own traps use.
+/// The signals for which a program comes home to dump core: all that dump core by default except SIGTRAP, which
+/// homing's own traps use.
 pub const DUMPED_AT_HOME: u64 = bit(libc::SIGQUIT)
     | bit(libc::SIGILL)
     | bit(libc::SIGABRT)
@@ -29,16 +31,16 @@ pub const DUMPED_AT_HOME: u64 = bit(libc::SIGQUIT)
     | bit(libc::SIGXFSZ)
     | bit(libc::SIGSYS);
 
-/// Whether a number, which may be any, is in a set.
+/// Returns whether a signal is in a set; false for an invalid signal number.
 #[must_use]
 pub fn is_in(set: u64, number: i32) -> bool {
     (1..=64).contains(&number) && set & bit(number) != 0
 }
 
-/// Blocks SIGCHLD for this thread (and those it starts) and returns a descriptor that is readable when one came.
+/// Blocks SIGCHLD for this thread (and those it starts) and returns a signalfd that is readable when one is pending.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of pthread_sigmask(3) or signalfd(2).
 pub fn sigchld_fd() -> Result<OwnedFd, Errno> {
     // SAFETY: an all-zero sigset_t is a valid value to be filled by sigemptyset.
     let mut set: libc::sigset_t = unsafe { std::mem::zeroed() };
@@ -64,35 +66,36 @@ pub fn drain(fd: BorrowedFd<'_>) {
     loop {
         // SAFETY: the kernel writes at most the buffer's length; the descriptor does not block.
         let read = unsafe { libc::read(fd.as_raw_fd(), records.as_mut_ptr().cast(), records.len()) };
-        // Room that is left says that there are no more.
+        // A short read means that no more signals are pending.
         if usize::try_from(read) != Ok(records.len()) {
             return;
         }
     }
 }
 
-/// kill(2).
+/// Sends a signal to a process.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of kill(2).
 pub fn kill(pid: u32, signal: i32) -> Result<(), Errno> {
     // SAFETY: no memory is passed.
     check(i64::from(unsafe { libc::kill(pid.cast_signed(), signal) })).map(drop)
 }
 
-/// tkill(2): for a thread whose process is not known, but which cannot be another one, since it is traced and stopped.
+/// Sends a signal to a thread whose process is unknown. The thread must be traced and stopped, so that its ID cannot be
+/// reused.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of tkill(2).
 pub fn tkill(tid: u32, signal: i32) -> Result<(), Errno> {
     // SAFETY: no memory is passed.
     check(unsafe { libc::syscall(libc::SYS_tkill, tid.cast_signed(), signal) }).map(drop)
 }
 
-/// tgkill(2).
+/// Sends a signal to one thread of a process.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of tgkill(2).
 pub fn tgkill(pid: u32, tid: u32, signal: i32) -> Result<(), Errno> {
     // SAFETY: no memory is passed.
     check(unsafe { libc::syscall(libc::SYS_tgkill, pid.cast_signed(), tid.cast_signed(), signal) }).map(drop)
@@ -100,11 +103,11 @@ pub fn tgkill(pid: u32, tid: u32, signal: i32) -> Result<(), Errno> {
 
 /// Queues a signal to a process, or to one of its threads, with `si_code` SI_QUEUE and an integer value.
 ///
-/// Other codes are refused by the kernel even for root (EPERM, measured): the true siginfo is put in place at the
-/// delivery stop by [`super::ptrace::set_signal_info`].
+/// The kernel refuses other codes even for root (EPERM). The real siginfo is substituted at the signal-delivery stop by
+/// [`super::ptrace::set_signal_info`].
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of rt_sigqueueinfo(2).
 pub fn queue(pid: u32, tid: Option<u32>, signal: i32, value: i32) -> Result<(), Errno> {
     let mut info = SigInfo([0; 128]);
     info.0[0..4].copy_from_slice(&signal.to_ne_bytes());
@@ -130,15 +133,15 @@ pub fn queue(pid: u32, tid: Option<u32>, signal: i32, value: i32) -> Result<(), 
 /// Lets the kernel reap children by itself.
 ///
 /// # Errors
-/// The kernel's.
+/// The errno of signal(2).
 pub fn ignore_children() -> Result<(), Errno> {
     // SAFETY: SIG_IGN is a valid disposition for SIGCHLD.
     let former = unsafe { libc::signal(libc::SIGCHLD, libc::SIG_IGN) };
     if former == libc::SIG_ERR { Err(Errno::last()) } else { Ok(()) }
 }
 
-/// In PID 1 of a namespace: kills every other process there and waits until all are gone, whoever's children they are.
-/// Processes that the caller may not kill are left to the kernel, which ends them with the caller.
+/// Kills every other process in the PID namespace and waits until all are gone; the caller must be its PID 1. The
+/// kernel kills any that the caller may not signal when the caller exits.
 pub fn kill_all_others() {
     // SAFETY: no memory is passed; -1 means every process of this namespace except the caller.
     while unsafe { libc::kill(-1, libc::SIGKILL) } == 0 {
@@ -146,7 +149,7 @@ pub fn kill_all_others() {
     }
 }
 
-/// Between two looks whether killed processes are gone.
+/// Interval between checks whether the killed processes are gone.
 const DEATH_PAUSE: std::time::Duration = std::time::Duration::from_millis(1);
 
 /// Size of a `signalfd_siginfo`.

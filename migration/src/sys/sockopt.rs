@@ -1,18 +1,18 @@
-//! Options of a socket by their numbers (socket(7)).
+//! Access to socket options by number (socket(7)).
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use super::{Errno, check};
 
-/// Reads an option of `SOL_SOCKET`, and returns the length that the kernel gives for it.
+/// Reads a `SOL_SOCKET` option into `value` and returns the length that the kernel reports.
 ///
 /// # Errors
-/// The kernel's; ENOPROTOOPT for one that it does not have.
+/// Returns the errno of `getsockopt`: ENOPROTOOPT if the kernel does not support the option.
 pub fn get(socket: BorrowedFd<'_>, option: i32, value: &mut [u8]) -> Result<u32, Errno> {
-    // The length of a filter counts instructions, not bytes: it can only be asked for.
+    // SO_GET_FILTER counts the length in instructions, not bytes, so only query the length and read no data.
     let mut length = if option == libc::SO_GET_FILTER { 0 } else { u32::try_from(value.len()).unwrap_or(0) };
     let (socket, value) = (socket.as_raw_fd(), value.as_mut_ptr().cast());
-    // SAFETY: the kernel writes at most `length` bytes to the slice, and the live local.
+    // SAFETY: the kernel writes at most `length` bytes to the slice, and the new length to the live local `length`.
     check(unsafe { libc::getsockopt(socket, libc::SOL_SOCKET, option, value, &raw mut length) }.into())?;
     Ok(length)
 }

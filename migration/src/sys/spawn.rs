@@ -1,4 +1,4 @@
-//! Starting the processes of a family: a child with a chosen pid that holds nothing but two lines of code.
+//! Spawns stub processes: children with a chosen PID that contain only a `pause` loop, in which bodies are later built.
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -12,19 +12,19 @@ use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create, openat};
 
 use super::{Errno, check};
 
-/// Where the stub's only page lies: odd enough that no ordinary program is linked there.
+/// Address of the stub's only page, chosen so that no ordinary program is linked there.
 pub const STUB_PAGE: u64 = 0x1_5a00_0000;
 
 /// Size of the stub's mapping.
 pub const STUB_BYTES: u64 = 4096;
 
-/// An executable of one page whose code waits in pause(2) for ever: the empty vessel for a body.
+/// Creates the one-page stub executable, whose code loops in pause(2) forever.
 ///
 /// # Errors
-/// The kernel's.
+/// Returns the errno of the system call that failed.
 pub fn stub_executable() -> Result<OwnedFd, Errno> {
     let flags = MemfdFlags::CLOEXEC;
-    // Where `vm.memfd_noexec` is 1, programs must be asked for; before Linux 6.3 they cannot be.
+    // With `vm.memfd_noexec` = 1, an executable memfd needs MFD_EXEC. Kernels before 6.3 reject that flag.
     let memfd = memfd_create(c"homing-body", flags | MemfdFlags::EXEC).or_else(|error| match error {
         rustix::io::Errno::INVAL => memfd_create(c"homing-body", flags),
         error => Err(error),
@@ -35,13 +35,13 @@ pub fn stub_executable() -> Result<OwnedFd, Errno> {
             file.write_all(&stub_image())?;
             Ok(file.into())
         }
-        // Where it is 2, there are none. Files of a file system are another matter.
+        // With `vm.memfd_noexec` = 2, executable memfds are forbidden, but files on a tmpfs can still be executed.
         Err(rustix::io::Errno::ACCESS) => stub_in_file_system(),
         Err(error) => Err(error.into()),
     }
 }
 
-/// The same as the only file of a file system in memory that is mounted nowhere, and gone with the descriptor.
+/// Creates the stub executable on a new, detached tmpfs, which disappears when the descriptor is closed.
 fn stub_in_file_system() -> Result<OwnedFd, Errno> {
     let close = FILE_SYSTEM_CLOEXEC;
     // SAFETY: the name is a C string.
@@ -53,45 +53,45 @@ fn stub_in_file_system() -> Result<OwnedFd, Errno> {
     let root = opened(unsafe { libc::syscall(libc::SYS_fsmount, number, close, 0) })?;
     let made = openat(&root, c"body", OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RWXU)?;
     File::from(made).write_all(&stub_image())?;
-    // A file that somebody may write cannot be executed.
+    // Reopen it read-only: a file that is open for writing cannot be executed (ETXTBSY).
     Ok(openat(&root, c"body", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-/// The descriptor that a call has returned.
+/// Converts the result of a system call that returns a new descriptor into an `OwnedFd`.
 fn opened(result: libc::c_long) -> Result<OwnedFd, Errno> {
     let fd = RawFd::try_from(check(result)?).map_err(|_| Errno(libc::EBADF))?;
-    // SAFETY: the kernel has just returned this descriptor and nobody else owns it.
+    // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Gives the descriptor a number that the stubs started from now on inherit.
+/// Duplicates `fd` to descriptor `number` without close-on-exec, so that stubs spawned later inherit it.
 ///
 /// # Errors
-/// The kernel's.
+/// Returns the errno of `dup2`.
 pub fn bequeath(fd: RawFd, number: RawFd) -> Result<(), Errno> {
-    // SAFETY: no memory is passed; whatever had the number was closed by the caller.
+    // SAFETY: no memory is passed, and the caller has closed any descriptor with that number.
     check(i64::from(unsafe { libc::dup2(fd, number) })).map(drop)
 }
 
-/// Has the program of this command killed when the calling thread ends, whatever ends that.
+/// Makes the kernel kill the command's process when the calling thread exits for any reason (PR_SET_PDEATHSIG).
 pub fn end_with_this_thread(command: &mut Command) {
     let parent = std::process::id().cast_signed();
     let tied = move || {
         // SAFETY: no memory is passed.
         check(i64::from(unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) }))?;
-        // SAFETY: no memory is passed. It may have ended before.
+        // SAFETY: no memory is passed. The check catches a parent that exited before the `prctl`.
         if unsafe { libc::getppid() } == parent { Ok(()) } else { Err(Errno(libc::ESRCH).into()) }
     };
-    // SAFETY: in the forked child only these two calls are made, which every process may make at any time.
+    // SAFETY: the forked child makes only these two calls, and both are async-signal-safe.
     unsafe { command.pre_exec(tied) };
 }
 
-/// Starts the stub under `pid` (in the caller's pid namespace) and returns once it runs its own code.
+/// Spawns the stub with PID `pid` (in the caller's PID namespace) and returns its pidfd once it has called exec.
 ///
 /// The caller needs CAP_SYS_ADMIN or CAP_CHECKPOINT_RESTORE over its pid namespace.
 ///
 /// # Errors
-/// The kernel's; EEXIST while the pid is taken.
+/// Returns the errno of `clone3`: EEXIST if the PID is in use.
 pub fn stub_with_pid(executable: BorrowedFd<'_>, pid: u32) -> Result<OwnedFd, Errno> {
     #[repr(C)]
     #[derive(Default)]
@@ -124,7 +124,7 @@ pub fn stub_with_pid(executable: BorrowedFd<'_>, pid: u32) -> Result<OwnedFd, Er
     if child == 0 {
         exec_stub(executable);
     }
-    // SAFETY: clone3 has stored a new descriptor there.
+    // SAFETY: clone3 has stored a new descriptor in `pidfd`.
     Ok(unsafe { OwnedFd::from_raw_fd(pidfd) })
 }
 
@@ -142,14 +142,14 @@ fn exec_stub(executable: BorrowedFd<'_>) -> ! {
             libc::AT_EMPTY_PATH,
         )
     };
-    // SAFETY: ends only this child; no destructors of the parent's copy run.
+    // SAFETY: terminates only this child, without running destructors on its copy of the parent's memory.
     unsafe { libc::_exit(127) }
 }
 
 /// Closes every descriptor except `keep`.
 ///
 /// # Errors
-/// The kernel's.
+/// Returns the errno of `close_range`.
 pub fn close_others(keep: &[RawFd]) -> Result<(), Errno> {
     let mut kept: Vec<u32> = keep.iter().map(|fd| fd.unsigned_abs()).collect();
     kept.sort_unstable();
@@ -168,7 +168,8 @@ fn close_range(first: u32, last: u32) -> Result<(), Errno> {
     check(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) }).map(drop)
 }
 
-/// ELF64 header, one PT_LOAD (r-x) at `STUB_PAGE`, code at its end: `mov eax, 34; syscall; jmp back`.
+/// Builds the stub's ELF64 file: the header, one PT_LOAD (r-x) at `STUB_PAGE`, and the code `mov eax, 34; syscall; jmp
+/// back`.
 fn stub_image() -> Vec<u8> {
     let mut image = Vec::with_capacity(256);
     let code: [u8; 9] = [0xb8, 34, 0, 0, 0, 0x0f, 0x05, 0xeb, 0xf7];

@@ -5,65 +5,65 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use super::{Errno, check, kernel};
 
-/// What a descriptor is for.
+/// The purpose of a userfaultfd, which determines the features to enable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// Tracking writes.
     Tracking,
-    /// Serving missing pages too, with an event for each fork.
+    /// Tracking writes and serving missing pages, with an event for each fork.
     Serving,
 }
 
-/// How a range is watched.
+/// The faults for which a range is registered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Watch {
     /// Write tracking.
     Writes,
-    /// Missing pages are asked for, and writes tracked.
+    /// Missing-page faults and write tracking.
     MissingAndWrites,
 }
 
-/// Something that the kernel reports.
+/// An event read from a userfaultfd.
 #[derive(Debug)]
 pub enum Event {
-    /// A task waits for the page at this address.
+    /// A task is blocked on the missing page at this address.
     Missing(u64),
-    /// A task waits until it may write to the page at this address.
+    /// A task is blocked on a write to the write-protected page at this address.
     Protected(u64),
-    /// The process has forked; the child's memory reports to this descriptor.
+    /// The process has forked. This descriptor is the child's userfaultfd.
     Fork(RawFd),
     /// Any other event.
     Other(u8),
 }
 
-/// A descriptor for this process's own memory.
+/// Opens a userfaultfd for this process's own memory.
 ///
 /// # Errors
-/// The kernel's; EPERM for others than root, unless the flags have [`USER_MODE_ONLY`].
+/// Returns the errno of `userfaultfd`: EPERM for non-root users, unless `flags` contains [`USER_MODE_ONLY`].
 pub(crate) fn open(flags: i32) -> Result<OwnedFd, Errno> {
     // SAFETY: no memory is passed.
     let raw = check(unsafe { libc::syscall(libc::SYS_userfaultfd, libc::O_CLOEXEC | flags) })?;
     RawFd::try_from(raw).map(adopt).map_err(|_| Errno(libc::EBADF))
 }
 
-/// Memory of which no page is there yet, for as long as this process lives.
+/// Maps anonymous memory with no pages populated. It stays mapped until the process exits.
 ///
 /// # Panics
-/// When there is none.
+/// Panics if `mmap` fails.
 #[cfg(test)]
 pub fn untouched(bytes: usize) -> &'static mut [u8] {
     let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
     // SAFETY: a new mapping at an address of the kernel's choice touches no other memory.
     let start = unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, flags, -1, 0) };
     assert_ne!(start, libc::MAP_FAILED);
-    // SAFETY: the mapping has this size, is never unmapped, and nobody else knows it.
+    // SAFETY: the mapping has this size and is never unmapped, and no other reference to it exists.
     unsafe { std::slice::from_raw_parts_mut(start.cast(), bytes) }
 }
 
-/// Switches features on; must be the first call on a new descriptor.
+/// Enables the features that `purpose` needs (`UFFDIO_API`). This must be the first call on a new descriptor.
 ///
 /// # Errors
-/// The kernel's; EINVAL when it lacks a feature.
+/// Returns the errno of the ioctl: EINVAL if the kernel lacks a feature.
 pub fn enable(fd: BorrowedFd<'_>, purpose: Purpose) -> Result<(), Errno> {
     let forks = if purpose == Purpose::Serving { FORKS } else { 0 };
     let tracking = if kernel::tracks_writes() { ASYNCHRONOUS } else { 0 };
@@ -75,10 +75,10 @@ pub(super) fn request(fd: BorrowedFd<'_>, features: u64) -> Result<(), Errno> {
     ioctl(fd, UFFDIO_API, api.as_mut_ptr().cast())
 }
 
-/// Watches a range of whole VMAs.
+/// Registers a range that consists of whole VMAs.
 ///
 /// # Errors
-/// The kernel's; EINVAL for special mappings ([vdso], [vvar], [vsyscall]).
+/// Returns the errno of the ioctl: EINVAL for special mappings (`[vdso]`, `[vvar]`, `[vsyscall]`).
 pub fn register(fd: BorrowedFd<'_>, start: u64, len: u64, watch: Watch) -> Result<(), Errno> {
     let mode = match watch {
         Watch::Writes => MODE_WP,
@@ -88,21 +88,21 @@ pub fn register(fd: BorrowedFd<'_>, start: u64, len: u64, watch: Watch) -> Resul
     ioctl(fd, UFFDIO_REGISTER, arg.as_mut_ptr().cast())
 }
 
-/// Stops watching a range.
+/// Unregisters a range.
 ///
 /// # Errors
-/// The kernel's.
+/// Returns the errno of the ioctl.
 pub fn unregister(fd: BorrowedFd<'_>, start: u64, len: u64) -> Result<(), Errno> {
     let mut arg = [start, len];
     ioctl(fd, UFFDIO_UNREGISTER, arg.as_mut_ptr().cast())
 }
 
-/// Puts pages into a missing range and wakes whoever waits for them; `clean` leaves them write-protected, so that
-/// a later scan tells them from pages that the program has written.
+/// Copies pages into a missing range and wakes the tasks that wait for them. With `clean` the pages stay
+/// write-protected, so that a later scan can distinguish them from pages that the program has written.
 ///
 /// # Errors
-/// The kernel's; EEXIST when a page is there already, ENOENT when the range is gone, EAGAIN as long as nobody has read the
-/// [event](next_event) of a fork.
+/// Returns the errno of the ioctl: EEXIST if a page is already present, ENOENT if the range is no longer mapped, EAGAIN
+/// while a fork [event](next_event) is unread.
 pub fn copy(fd: BorrowedFd<'_>, addr: u64, data: &[u8], clean: bool) -> Result<(), Errno> {
     let mut done = 0;
     while done < data.len() {
@@ -125,29 +125,29 @@ pub fn copy(fd: BorrowedFd<'_>, addr: u64, data: &[u8], clean: bool) -> Result<(
     Ok(())
 }
 
-/// Protects the pages of one mapping from unnoticed writes, or lets whoever waits to write there go on. Only where the
-/// kernel does not [track writes](kernel::tracks_writes) by itself.
+/// Write-protects pages of one mapping, or removes the protection and wakes blocked writers. Used only if the kernel
+/// does not [track writes](kernel::tracks_writes) asynchronously.
 ///
 /// # Errors
-/// The kernel's; ENOENT when the range is not in one watched mapping.
+/// Returns the errno of the ioctl: ENOENT if the range is not within one registered mapping.
 pub fn protect(fd: BorrowedFd<'_>, start: u64, len: u64, protected: bool) -> Result<(), Errno> {
     let mut arg = [start, len, u64::from(protected)];
     ioctl(fd, UFFDIO_WRITEPROTECT, arg.as_mut_ptr().cast())
 }
 
-/// Wakes tasks that wait in a range whose pages are there.
+/// Wakes the tasks that are blocked on a range whose pages are now present.
 ///
 /// # Errors
-/// The kernel's.
+/// Returns the errno of the ioctl.
 pub fn wake(fd: BorrowedFd<'_>, start: u64, len: u64) -> Result<(), Errno> {
     let mut arg = [start, len];
     ioctl(fd, UFFDIO_WAKE, arg.as_mut_ptr().cast())
 }
 
-/// The next event, or `None` when there is none now (the descriptor must not block).
+/// Reads the next event, or returns `None` if none is pending. The descriptor must be non-blocking.
 ///
 /// # Errors
-/// The kernel's.
+/// Returns the errno of `read`.
 pub fn next_event(fd: BorrowedFd<'_>) -> Result<Option<Event>, Errno> {
     let mut message = [0u64; 4];
     let size = mem::size_of_val(&message);
@@ -167,7 +167,7 @@ pub fn next_event(fd: BorrowedFd<'_>) -> Result<Option<Event>, Errno> {
     }))
 }
 
-/// Takes ownership of the descriptor that a fork event named.
+/// Takes ownership of the descriptor in a fork event.
 pub fn adopt(raw: RawFd) -> OwnedFd {
     use std::os::fd::FromRawFd;
     // SAFETY: the number comes from a fork event, by which the kernel has just installed it in this process.
@@ -184,11 +184,11 @@ struct CopyArg {
 }
 
 fn ioctl(fd: BorrowedFd<'_>, op: u64, arg: *mut libc::c_void) -> Result<(), Errno> {
-    // SAFETY: each caller passes a live local of the size that is part of `op`.
+    // SAFETY: each caller passes a live local of the size that `op` encodes.
     check(i64::from(unsafe { libc::ioctl(fd.as_raw_fd(), op, arg) })).map(drop)
 }
 
-/// `UFFD_USER_MODE_ONLY`, which everybody may ask for.
+/// `UFFD_USER_MODE_ONLY`, which unprivileged users may use.
 pub const USER_MODE_ONLY: i32 = 1;
 
 /// `UFFD_FEATURE_PAGEFAULT_FLAG_WP`.

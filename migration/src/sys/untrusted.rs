@@ -22,7 +22,7 @@ use super::{Errno, check, pidfd};
 /// A descriptor that is closed in the background when this is dropped.
 #[derive(Debug)]
 pub struct Untrusted {
-    /// `None` only while this is consumed.
+    /// `None` only during `into_inner` and `drop`.
     descriptor: Option<OwnedFd>,
     closes_in_place: bool,
     user: Option<u32>,
@@ -48,7 +48,7 @@ impl Untrusted {
         self
     }
 
-    /// Returns the descriptor; closing it is the caller's concern from now on.
+    /// Returns the descriptor. The caller becomes responsible for closing it.
     #[must_use]
     pub fn into_inner(mut self) -> OwnedFd {
         self.descriptor.take().unwrap_or_else(|| unreachable!("the descriptor is taken only once"))
@@ -59,7 +59,7 @@ impl Deref for Untrusted {
     type Target = OwnedFd;
 
     fn deref(&self) -> &OwnedFd {
-        self.descriptor.as_ref().unwrap_or_else(|| unreachable!("the descriptor is taken last"))
+        self.descriptor.as_ref().unwrap_or_else(|| unreachable!("the descriptor is taken only when the wrapper is consumed"))
     }
 }
 
@@ -188,7 +188,8 @@ fn in_background(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
     thread::Builder::new().name("close".into()).stack_size(STACK_BYTES).spawn(work).map(drop)
 }
 
-/// Unsharing the table closes copies of other descriptors, which may block.
+/// Timeout for the helper thread to copy the sockets. Unsharing the table closes copies of other descriptors, which may
+/// block.
 const COPYING_MAX: Duration = Duration::from_secs(1);
 
 /// For each user. These are root's threads, so no limit of the user who blocks them applies.
@@ -208,7 +209,8 @@ mod tests {
     use super::*;
     use crate::sys::fds;
 
-    /// Returns a Unix socket in whose queue is the last reference to a socket that lingers, its peer, and what that socket waits for.
+    /// Returns a Unix socket whose queue holds the last reference to a lingering TCP socket, its peer, and the listener
+    /// that keeps the TCP socket lingering.
     fn with_lingering_socket() -> (OwnedFd, UnixStream, TcpListener) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut lingering = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

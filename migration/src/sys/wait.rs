@@ -1,40 +1,40 @@
-//! Waiting for tracees and children: one decoded event at a time, without ever blocking for good.
+//! Waits for tracees and children, one decoded event at a time, without ever blocking indefinitely.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use super::{Errno, check};
 
-/// What happened to a task.
+/// A decoded wait status of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// `PTRACE_EVENT_STOP`: after an interrupt (signal SIGTRAP), at the first stop of a new task, or a group-stop
     /// (signal SIGSTOP, SIGTSTP, SIGTTIN or SIGTTOU).
     Stop(i32),
-    /// Stopped before this signal is delivered.
+    /// Signal-delivery-stop: the task stopped before delivery of this signal.
     Signal(i32),
     /// Entry or exit of a system call after `Resume::Syscall`.
     Syscall,
     /// A new thread, after `clone`; its id is the event message.
     Clone,
-    /// A new process, after `fork` or an equal `clone`.
+    /// A new process, after `fork` or an equivalent `clone`.
     Fork,
-    /// A new process that borrows the parent's memory, after `vfork` or an equal `clone`.
+    /// A new process that shares the parent's memory, after `vfork` or an equivalent `clone`.
     Vfork,
     /// A new program image; the event message is the old thread id.
     Exec,
-    /// The filter said `SECCOMP_RET_TRACE`.
+    /// The seccomp filter returned `SECCOMP_RET_TRACE`.
     Seccomp,
-    /// Gone with this exit code.
+    /// Exited with this code.
     Exited(i32),
     /// Killed by this signal.
     Killed(i32),
-    /// A report that homing does not ask for.
+    /// A wait status that homing does not request.
     Other(i32),
 }
 
 impl Event {
-    /// True when the task is no more.
+    /// Returns whether the task has exited or was killed.
     #[must_use]
     pub fn is_end(self) -> bool {
         matches!(self, Event::Exited(_) | Event::Killed(_))
@@ -65,10 +65,10 @@ impl Event {
     }
 }
 
-/// The next event of any tracee or child, if there is one.
+/// Returns the next pending event of any tracee or child, without blocking.
 ///
 /// # Errors
-/// The kernel's, except that having no child at all is `None`.
+/// Returns the errno of `waitpid`, except that ECHILD (no children) yields `None`.
 pub fn any() -> Result<Option<(u32, Event)>, Errno> {
     match wait(-1) {
         Err(Errno(libc::ECHILD)) => Ok(None),
@@ -76,21 +76,21 @@ pub fn any() -> Result<Option<(u32, Event)>, Errno> {
     }
 }
 
-/// The next event of one task, if there is one.
+/// Returns the next pending event of one task, without blocking.
 ///
 /// # Errors
-/// The kernel's; ECHILD when the task is gone or not ours.
+/// Returns the errno of `waitpid`: ECHILD if the task no longer exists or is not our child or tracee.
 pub fn one(tid: u32) -> Result<Option<Event>, Errno> {
     Ok(wait(tid.cast_signed())?.map(|(_, event)| event))
 }
 
 /// Waits for one task's next event until `deadline`, woken by `sigchld`, a signalfd for SIGCHLD.
 ///
-/// The events of other tasks stay where they are; whoever listens on the signalfd must look at all of them again
-/// afterwards, since their SIGCHLD may have been read here.
+/// Events of other tasks stay pending. Their SIGCHLD may have been consumed here, so any other reader of the signalfd
+/// must poll all tasks afterwards.
 ///
 /// # Errors
-/// The kernel's; ETIMEDOUT at the deadline; ESRCH when the task is gone.
+/// Returns ETIMEDOUT at the deadline, ESRCH if the task no longer exists, or the errno of the call that failed.
 pub fn one_until(tid: u32, sigchld: BorrowedFd<'_>, deadline: Instant) -> Result<Event, Errno> {
     loop {
         match one(tid) {

@@ -1,8 +1,8 @@
-//! Digests of memory: a batch of pages that has become another one on its way is not put in place.
+//! Memory digests, which prevent a batch of pages that was corrupted in transit from being installed.
 //!
-//! TLS keeps what travels from being altered between two sockets. This is for everything else on the way: the
-//! machine's memory, the packing, the code that cuts memory into batches. XXH3 finds accidents, which is what there is
-//! to find (14 GiB/s measured; it adds less than a tenth to what lz4 takes).
+//! TLS protects the data between the two sockets. The digests cover the rest of the path: RAM, compression, and the
+//! code that splits memory into batches. Only accidental corruption must be detected, so the fast, non-cryptographic
+//! XXH3 is enough.
 
 use serde::Serialize;
 use transport::wire::{self, WireError};
@@ -10,7 +10,7 @@ use twox_hash::XxHash3_64;
 
 use crate::travel::pages::Run;
 
-/// The digest of these pages of this process with this content.
+/// Returns the digest of a batch, covering the PID, the addresses and the content of its pages.
 #[must_use]
 pub fn batch(pid: u32, runs: &[Run], data: &[u8]) -> u64 {
     let place = runs.iter().fold(u64::from(pid), |place, run| {
@@ -19,37 +19,38 @@ pub fn batch(pid: u32, runs: &[Run], data: &[u8]) -> u64 {
     XxHash3_64::oneshot_with_seed(place, data)
 }
 
-/// The digest of one page, wherever it is; never zero.
+/// Returns the digest of one page's content, independent of its address. It is never zero.
 #[must_use]
 pub fn page(content: &[u8]) -> u64 {
     XxHash3_64::oneshot(content).max(1)
 }
 
-/// What one transfer has brought so far, in its order: both ends come to the same, or something was lost, doubled or changed
-/// between them.
+/// Order-dependent running digest of a transfer. Sender and receiver compute the same value unless something was lost,
+/// duplicated or changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Transfer(u64);
 
 impl Transfer {
-    /// A batch of pages, by its own digest.
+    /// Adds the digest of a batch of pages.
     pub fn batch(&mut self, digest: u64) {
-        // What is added makes a part of zeros count, too.
+        // Adding the constant makes a digest of zero change the state too.
         self.0 = (self.0.rotate_left(11) ^ digest).wrapping_add(ODD).wrapping_mul(ODD);
     }
 
-    /// What a process needs before more of its pages can be put in place.
+    /// Adds the mappings that a process needs before more of its pages can be installed.
     ///
     /// # Errors
-    /// When it cannot be encoded.
+    /// Fails if the mappings cannot be encoded.
     pub fn mappings<T: Serialize>(&mut self, pid: u32, mappings: &T) -> Result<(), WireError> {
         self.batch(encoded(pid.into(), mappings)?);
         Ok(())
     }
 
-    /// The digest of all that with what is not memory: equal digests, equal programs.
+    /// Returns the final digest, which also covers `image` (the state other than memory). Equal digests mean equal
+    /// programs.
     ///
     /// # Errors
-    /// When that cannot be encoded.
+    /// Fails if the image cannot be encoded.
     pub fn with<T: Serialize>(self, image: &T) -> Result<u64, WireError> {
         encoded(self.0, image)
     }
@@ -61,7 +62,7 @@ fn encoded<T: Serialize>(seed: u64, message: &T) -> Result<u64, WireError> {
     Ok(XxHash3_64::oneshot_with_seed(seed, &bytes))
 }
 
-/// Spreads the bits of an address (2^64 divided by the golden ratio).
+/// Multiplier that spreads the bits of an address (2^64 divided by the golden ratio).
 const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[cfg(test)]
@@ -77,7 +78,7 @@ mod tests {
         assert_eq!(batch(7, &runs, &data), whole);
         for bit in 0..data.len() * 8 {
             data[bit / 8] ^= 1 << (bit % 8);
-            assert_ne!(batch(7, &runs, &data), whole, "bit {bit}");
+            assert_ne!(batch(7, &runs, &data), whole, "flipping bit {bit} did not change the digest");
             data[bit / 8] ^= 1 << (bit % 8);
         }
     }

@@ -5,10 +5,10 @@ use rangemap::RangeSet;
 use crate::travel::image::Vma;
 use crate::travel::pages::Run;
 
-/// Appends one empty page for each block that `content` fills in part and of which nothing was `sent` before.
+/// Appends one empty page for each 2 MiB block that `content` fills only partly and that has no pages in `sent`.
 pub(super) fn find(holes: &mut Vec<Run>, vma: &Vma, content: &RangeSet<u64>, sent: &RangeSet<u64>) {
     let block_of = |address: u64| address & !(BLOCK_BYTES - 1);
-    // Only the first and the last block of a range can be filled in part.
+    // Only the first and the last block of a range can be partly filled.
     for start in content.iter().flat_map(|part| [block_of(part.start), block_of(part.end - 1)]) {
         let block = start..start + BLOCK_BYTES;
         if holes.last().is_some_and(|hole| block.contains(&hole.start)) || sent.overlaps(&block) {

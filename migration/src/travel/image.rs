@@ -1,4 +1,4 @@
-//! What a body is, apart from its pages: plain wire types, separate from every live object.
+//! The process image: all state of a body except its pages, as plain serializable types.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,10 +7,10 @@ pub use crate::sys::ptrace::{Registers, RseqArea};
 use crate::travel::pages::{PAGE, Run};
 use crate::travel::supplement::Supplement;
 
-/// Everything of a family that travels at the freeze.
+/// The state of a family that is sent after the freeze.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FamilyImage {
-    /// The family's first process comes first.
+    /// The processes, starting with the family's first process.
     pub processes: Vec<ProcessImage>,
 }
 
@@ -21,32 +21,32 @@ impl FamilyImage {
     }
 }
 
-/// One process.
+/// The image of one process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessImage {
-    /// Its pid at home, which it keeps.
+    /// PID at home, which the process keeps when it migrates.
     pub pid: u32,
     /// `/proc/PID/comm`.
     pub command: String,
-    /// The layout of its memory.
+    /// Memory layout.
     pub layout: Layout,
-    /// Addresses that the kernel keeps about the image.
+    /// Addresses of the code, data, heap, stack and arguments, as stored in the kernel's `mm_struct`.
     pub mm: MmFields,
     /// Signals whose action is not the default one.
     pub actions: Vec<(i32, SignalAction)>,
-    /// Signals that wait for the whole process, each a `siginfo_t`.
+    /// Signals pending for the whole process, each a `siginfo_t`.
     pub pending: Vec<Vec<u8>>,
     /// `MEMBARRIER_CMD_GET_REGISTRATIONS`.
     pub membarrier: u32,
-    /// The leader comes first.
+    /// The threads, starting with the thread group leader.
     pub threads: Vec<ThreadImage>,
-    /// Travels by itself.
+    /// Additional state, which is sent in a separate message.
     #[serde(skip)]
     pub supplement: Supplement,
 }
 
 impl ProcessImage {
-    /// Whether the program has a handler for this signal.
+    /// Returns whether the program has a handler for this signal.
     #[must_use]
     pub fn catches(&self, signal: i32) -> bool {
         self.actions.iter().any(|(number, action)| *number == signal && action.handler > IGNORE)
@@ -55,18 +55,17 @@ impl ProcessImage {
 
 /// The mappings of a process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Told")]
+#[serde(try_from = "UncheckedLayout")]
 pub struct Layout {
     /// Sorted by address, not overlapping.
     pub vmas: Vec<Vma>,
-    /// The kernel's own mappings, at which addresses they must lie.
+    /// The kernel's special mappings, with the addresses at which they must be placed.
     pub special: Vec<SpecialVma>,
-    /// Pages inside of mappings that fault, as the program wants it (`MADV_GUARD_INSTALL`). Known of a process that stands
-    /// still.
+    /// Guard pages that the program has installed (`MADV_GUARD_INSTALL`). Filled in only when the process is frozen.
     pub guards: Vec<Run>,
 }
 
-/// A layout as a peer tells it.
+/// A layout received from a peer, before validation.
 #[derive(Deserialize)]
 struct Told {
     vmas: Vec<Vma>,
@@ -90,13 +89,13 @@ impl TryFrom<Told> for Layout {
     }
 }
 
-/// A peer tells of memory that no program can have.
+/// Error for a memory range or layout from a peer that no process could have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no program can have memory like this")]
+#[error("invalid memory range or layout")]
 pub struct NoMemory;
 
-/// Whole pages, at least one, at addresses of programs. What has passed can be added and subtracted without a second
-/// thought.
+/// Checks that a range consists of one or more whole pages in user space. Arithmetic on a range that passes cannot
+/// overflow.
 pub(crate) fn check_range(start: u64, end: u64) -> Result<(), NoMemory> {
     let whole = start.is_multiple_of(PAGE) && end.is_multiple_of(PAGE);
     if whole && start < end && end <= ADDRESS_END { Ok(()) } else { Err(NoMemory) }
@@ -111,26 +110,26 @@ pub struct Vma {
     pub end: u64,
     /// `PROT_*`.
     pub protection: u32,
-    /// Where its content comes from when a page was never written.
+    /// Source of the pages that the program has never written.
     pub backing: Backing,
-    /// Advice that must hold at the next node too.
+    /// `madvise` settings that must be restored at the destination.
     pub advice: Advice,
 }
 
 impl Vma {
-    /// Its size in bytes.
+    /// Returns the size in bytes.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.end - self.start
     }
 
-    /// True for a mapping of no bytes, which the kernel never has.
+    /// Returns whether the size is zero, which is never true of a real mapping.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.end == self.start
     }
 
-    /// A part of it.
+    /// Returns the part of this mapping from `start` to `end`.
     #[must_use]
     pub(crate) fn part(&self, start: u64, end: u64) -> Vma {
         let backing = match self.backing {
@@ -146,19 +145,19 @@ impl Vma {
 /// The source of pages that the program has not written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Backing {
-    /// Zeros.
+    /// Anonymous, zero-filled memory.
     Zero,
-    /// Zeros, and the mapping grows downwards.
+    /// Anonymous, zero-filled memory that grows downwards.
     Stack,
     /// A file that home has mapped at the same addresses: the page is fetched from there.
     Home,
-    /// Memory that other processes may have, too ([`crate::travel::shared`]). Only for nodes that say that they know it.
+    /// Shared memory ([`crate::travel::shared`]). Sent only to nodes that advertise support for it.
     Shared {
-        /// Its number.
+        /// ID of the shared memory object.
         memory: u64,
-        /// Where in it the mapping begins.
+        /// Offset of the mapping in the object.
         offset: u64,
-        /// The program may write there, or make it so.
+        /// Whether the mapping is writable or can be made writable.
         writes: bool,
     },
 }
@@ -180,26 +179,26 @@ pub struct Advice {
     pub no_reserve: bool,
     /// `lo`: locked in memory.
     pub locked: bool,
-    /// Travels in the [supplement](crate::travel::supplement).
+    /// Further settings, which are sent in the [supplement](crate::travel::supplement).
     #[serde(skip)]
     pub hints: Hints,
 }
 
-/// The `madvise` states that an image has no room for.
+/// The `madvise` states that the fixed image format has no fields for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hints {
-    /// `sr`: read in sequence.
+    /// `sr`: sequential reads expected.
     pub sequential: bool,
-    /// `rr`: read at random.
+    /// `rr`: random reads expected.
     pub random: bool,
     /// `mg`: equal pages may be merged.
     pub mergeable: bool,
 }
 
-/// A mapping of the kernel: `[vdso]`, `[vvar]`, `[vvar_vclock]`.
+/// A special mapping created by the kernel: `[vdso]`, `[vvar]`, `[vvar_vclock]`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpecialVma {
-    /// As `/proc/PID/maps` calls it.
+    /// Name in `/proc/PID/maps`.
     pub name: String,
     /// First byte.
     pub start: u64,
@@ -232,14 +231,14 @@ pub struct SignalAction {
     pub handler: u64,
     /// `SA_*`.
     pub flags: u64,
-    /// Where the handler returns to.
+    /// Address that the handler returns to (`sa_restorer`).
     pub restorer: u64,
-    /// Blocked while the handler runs.
+    /// Signals that are blocked while the handler runs.
     pub mask: u64,
 }
 
 impl SignalAction {
-    /// From the kernel's layout.
+    /// Decodes the kernel's binary layout.
     #[must_use]
     pub fn from_bytes(raw: &[u8; 32]) -> SignalAction {
         let word = |at: usize| {
@@ -250,7 +249,7 @@ impl SignalAction {
         SignalAction { handler: word(0), flags: word(8), restorer: word(16), mask: word(24) }
     }
 
-    /// To the kernel's layout.
+    /// Encodes the action in the kernel's binary layout.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 32] {
         let mut raw = [0; 32];
@@ -261,55 +260,55 @@ impl SignalAction {
     }
 }
 
-/// One thread.
+/// The image of one thread.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ThreadImage {
-    /// Its thread id at home, which it keeps.
+    /// Thread ID at home, which the thread keeps when it migrates.
     pub tid: u32,
-    /// General registers; a call that must be issued again has -512, -513 or -514 in `rax` and its number in
-    /// `orig_rax`, and the kernel does it when the thread goes on.
+    /// General-purpose registers. An interrupted system call has -512, -513 or -514 (`ERESTART*`) in `rax` and its
+    /// number in `orig_rax`, so the kernel restarts it when the thread resumes.
     pub registers: Registers,
     /// The XSAVE area.
     #[serde(with = "transport::wire::bytes")]
     pub xstate: Vec<u8>,
     /// Blocked signals.
     pub mask: u64,
-    /// Restartable sequences.
+    /// Registration for restartable sequences (rseq).
     pub rseq: RseqArea,
     /// Robust futex list: head and length.
     pub robust: (u64, u64),
-    /// Cleared and woken at the thread's end.
+    /// Address that the kernel clears and futex-wakes when the thread exits (set_tid_address(2)).
     pub tid_address: u64,
-    /// `stack_t`: pointer, flags, size.
+    /// Alternate signal stack (`stack_t`): pointer, flags, size.
     pub alternate_stack: (u64, i32, u64),
-    /// Signals that wait for this thread, each a `siginfo_t`.
+    /// Signals pending for this thread, each a `siginfo_t`.
     pub pending: Vec<Vec<u8>>,
-    /// The number of its last forwarded call that is complete; 0 before the first move.
+    /// Sequence number of the thread's last completed forwarded call; 0 before the first migration.
     pub calls: u64,
-    /// How much of the interrupted call's timeout is left.
+    /// Remaining timeout of the interrupted call.
     pub rest: Rest,
-    /// Bytes that the earlier pieces of the interrupted call have moved, if it is made in pieces.
+    /// Bytes already transferred by the interrupted call, if it is split into several pieces.
     pub moved: u64,
-    /// Signals that home has forwarded to it so far.
+    /// Number of signals that home has forwarded to this thread.
     pub signals: u64,
-    /// When the interrupted call times out. Only home knows it, and it does not travel.
+    /// Deadline of the interrupted call. It is known only at home and is not serialized.
     #[serde(skip)]
     pub deadline: Option<Deadline>,
 }
 
-/// How much is left of the timeout of a call that is to be issued again.
+/// The remaining timeout of a system call that must be restarted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rest {
-    /// All of it, or it has none, or it names an instant.
+    /// The original timeout applies: none of it has elapsed, it is absolute, or the call has none.
     #[default]
     Whole,
-    /// Home's kernel keeps it in the restart block of the original thread, which `restart_syscall` goes on with.
+    /// Home's kernel keeps the remaining time in the original thread's restart block, for `restart_syscall`.
     AtHome,
-    /// So many nanoseconds.
+    /// Remaining time in nanoseconds.
     Left(u64),
 }
 
-/// The end of a program's addresses where the processor has the most of them.
+/// Upper bound of user-space addresses (with five-level page tables).
 const ADDRESS_END: u64 = 1 << 56;
 
 /// `SIG_IGN`; `SIG_DFL` is zero.
@@ -332,7 +331,7 @@ mod tests {
         let mut bytes = Vec::new();
         let layout =
             Layout { vmas: ranges.iter().map(vma).collect(), special: Vec::new(), guards: Vec::new() };
-        wire::encode(&layout, &mut bytes).expect("a message");
+        wire::encode(&layout, &mut bytes).expect("the layout should encode");
         wire::decode::<Layout>(&bytes).is_ok()
     }
 

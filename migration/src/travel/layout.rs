@@ -1,4 +1,4 @@
-//! The mappings of a process as a wire type, and the reasons for which a mapping cannot move.
+//! Reads the memory layout of a process, and finds the mappings that prevent it from migrating.
 
 use std::fs::File;
 use std::io;
@@ -12,12 +12,12 @@ use crate::procfs::{self, MapLine};
 use crate::travel::image::{Advice, Backing, Hints, Layout, SpecialVma, Vma};
 use crate::travel::shared;
 
-/// A mapping that ties the process to its node, with the reason in words.
+/// A mapping that prevents the process from migrating, with a reason for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tie {
     /// The mapping, as `/proc/PID/maps` names it.
     pub mapping: String,
-    /// Why it cannot move.
+    /// The reason why the mapping cannot migrate.
     pub reason: &'static str,
 }
 
@@ -34,28 +34,29 @@ impl std::fmt::Display for Tie {
     }
 }
 
-/// On which side a process is read: at home files are files, at a guest they are watched anonymous memory.
+/// Where a process is being inspected. File mappings are real at home; on a guest they are anonymous memory registered
+/// with a userfaultfd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// A process as its program made it.
+    /// An unmodified process at home.
     Home,
-    /// The same while homing tracks its writes.
+    /// A process at home whose writes homing is tracking.
     HomeTracked,
-    /// A body; homing's own mappings in it are left out.
+    /// A body on a guest. The mappings that homing has added are omitted.
     Guest {
-        /// The foothold.
+        /// The reserved region.
         own: Range<u64>,
-        /// The kernel's mappings at home, whatever is at their addresses here.
+        /// The kernel's special mappings at home, which replace whatever is mapped at those addresses here.
         special: Vec<SpecialVma>,
-        /// What it shares with others of its family.
+        /// Memory that the body shares with other processes of its family.
         shared: SharedMemory,
     },
 }
 
-/// Reads the layout, and every reason against moving it.
+/// Reads the layout of a process and lists the mappings that prevent migration.
 ///
 /// # Errors
-/// When `/proc/PID` cannot be read.
+/// Fails if `/proc/PID` cannot be read.
 pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<Tie>)> {
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let mut layout = Layout::default();
@@ -78,7 +79,8 @@ pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<Tie>)> {
         if map.segment().is_some() && !segments::may_leave(pid, &map, &memory) {
             ties.push(Tie::of(
                 &map,
-                "memory of shmget that others can attach; it moves once it is removed (IPC_RMID)",
+                "System V shared memory (shmget) that other processes can attach; it can move once it \
+                 is removed (IPC_RMID)",
             ));
         }
         let vma = classify(pid, &map, &flags, side, &mut ties);
@@ -93,7 +95,7 @@ pub fn read(pid: u32, side: &Side) -> io::Result<(Layout, Vec<Tie>)> {
     } else if layout.vmas.len() > MAPPINGS_MAX {
         ties.push(Tie {
             mapping: format!("{} mappings", layout.vmas.len()),
-            reason: "no more than 30,000 can be moved",
+            reason: "at most 30,000 mappings can be moved",
         });
     }
     Ok((layout, ties))
@@ -108,15 +110,15 @@ fn classify(pid: u32, map: &MapLine, flags: &[String], side: &Side, ties: &mut V
         Side::Guest { .. } => None,
     };
     if has("ht") {
-        tie("huge pages of a hugetlb pool");
+        tie("huge pages from a hugetlb pool");
     } else if has("sh") && memory.is_none() && !is_published_only(&map.name) {
         tie("writable memory shared with a file");
     } else if has("io") || has("pf") {
-        tie("memory of a device");
+        tie("device memory");
     } else if has("ss") {
         tie("a shadow stack");
     } else if has("sl") {
-        tie("sealed: it could not be put in place again at home");
+        tie("sealed with mseal, so it could not be restored at home");
     } else if (has("um") || has("uw") && *side == Side::Home) && !matches!(side, Side::Guest { .. }) {
         tie(WATCHED);
     }
@@ -151,8 +153,9 @@ fn classify(pid: u32, map: &MapLine, flags: &[String], side: &Side, ties: &mut V
     }
 }
 
-/// A writable file mapping whose only purpose is to be looked at from outside: the performance counters of a Java VM
-/// (`jps`, `jstat`). It moves like any file mapping; observers see the counters of the last stay at home.
+/// Returns whether `name` is the performance counter file of a Java VM, a writable mapping that exists only for outside
+/// observers (`jps`, `jstat`). It migrates like any file mapping; observers see the counters from when the process was
+/// last at home.
 #[must_use]
 pub fn is_published_only(name: &str) -> bool {
     let mut parts = name.trim_end_matches(" (deleted)").rsplit('/');
@@ -172,13 +175,14 @@ pub fn read_only_ranges(pid: u32) -> Vec<Range<u64>> {
         .collect()
 }
 
-/// An address at which `bytes` are free in the layout and likely to stay so: the same one is then used at every node.
+/// Finds an address at which `bytes` are free in the layout and likely to stay free, so that every node can use the
+/// same address.
 #[must_use]
 pub fn free_range(layout: &Layout, bytes: u64) -> Option<u64> {
     free_range_beside(layout, &(0..0), bytes)
 }
 
-/// The same, with a range left out that is not in the layout.
+/// Like [`free_range`], but also avoids `taken`, a range that is not part of the layout.
 #[must_use]
 pub(crate) fn free_range_beside(layout: &Layout, taken: &Range<u64>, bytes: u64) -> Option<u64> {
     (0..CANDIDATES).map(|n| FOOTHOLDS + n * FOOTHOLD_STEP).find(|start| {
@@ -194,7 +198,7 @@ const WATCHED: &str = "watched by the program's own userfaultfd";
 const WATCHED_FROM_OUTSIDE: &str =
     "watched by another process's userfaultfd, as during another move; try again after that";
 
-/// So many fit one message between nodes, beside the rest of a process.
+/// Maximum number of mappings that fit into one message together with the rest of a process image.
 const MAPPINGS_MAX: usize = 30_000;
 
 const CANDIDATES: u64 = 256;

@@ -1,4 +1,4 @@
-//! On the way: what a process is as plain data, which of its pages must travel, and what the two sides ask of each other.
+//! Data in transit during a migration: the process image, the selection of pages to send, and the handoff protocol.
 
 pub mod clean;
 pub mod digest;

@@ -1,19 +1,19 @@
-//! Compressing page contents for the wire: lz4 where it saves a tenth, raw otherwise.
+//! Page compression for transfers: LZ4 if it saves at least 10 %, raw data otherwise.
 
 use std::io;
 
-/// Packs the batches of one process, and soon gives up where that saves nothing.
+/// Compresses the batches of one process, and backs off when the data is incompressible.
 #[derive(Debug, Default)]
 pub struct Packer {
     room: Vec<u8>,
-    /// Batches that are left alone after one that did not get smaller.
+    /// Number of batches to skip after an incompressible one.
     pause: u32,
-    /// Of them, still to come.
+    /// Number of batches still to be skipped.
     left_alone: u32,
 }
 
 impl Packer {
-    /// Packs a batch. The second value is its unpacked size, or 0 if it was left as it is.
+    /// Compresses a batch. Also returns the uncompressed size, or 0 if the batch was left uncompressed.
     #[must_use]
     pub fn pack(&mut self, data: Vec<u8>) -> (Vec<u8>, u32) {
         if self.left_alone > 0 {
@@ -39,10 +39,10 @@ impl Packer {
     }
 }
 
-/// Unpacks what [`Packer::pack`] made, if it is not larger than `bytes_max`.
+/// Decompresses the output of [`Compressor::compress`].
 ///
 /// # Errors
-/// `InvalidData` for anything else.
+/// Returns `InvalidData` if the data is malformed or would exceed `bytes_max`.
 pub fn unpack(packed: &[u8], unpacked_bytes: u32, bytes_max: usize) -> io::Result<Vec<u8>> {
     let bytes = unpacked_bytes as usize;
     if bytes > bytes_max {
@@ -52,7 +52,7 @@ pub fn unpack(packed: &[u8], unpacked_bytes: u32, bytes_max: usize) -> io::Resul
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// Of so many batches one is tried where nothing gets smaller.
+/// Maximum number of batches skipped between two attempts to compress.
 const PAUSE_MAX: u32 = 15;
 
 #[cfg(test)]
@@ -68,7 +68,7 @@ mod tests {
         let even = vec![7; 4096];
         let (packed, size) = pack(even.clone());
         assert!(packed.len() < 100);
-        assert_eq!(unpack(&packed, size, 4096).expect("a packed batch"), even);
+        assert_eq!(unpack(&packed, size, 4096).expect("the batch should decompress"), even);
         assert!(unpack(&packed, size, 4095).is_err());
         let mut state = 1u64;
         let noise: Vec<u8> = std::iter::repeat_with(|| {

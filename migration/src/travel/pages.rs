@@ -1,4 +1,4 @@
-//! Which pages of a process must travel, reading them, and putting them in place.
+//! Selects the pages of a process that must be sent, reads them, and installs them at the destination.
 
 use std::fs::File;
 use std::io;
@@ -11,15 +11,15 @@ use crate::sys::pagemap::{self, Query};
 use crate::sys::{Errno, procvm, uffd};
 use crate::travel::image::{self, Backing, Layout, NoMemory};
 
-/// Size of a page, as an address difference.
+/// Page size, for address arithmetic.
 pub const PAGE: u64 = 4096;
 
-/// Size of a page, as a length of memory.
+/// Page size, for buffer lengths.
 pub const PAGE_BYTES: usize = 4096;
 
-/// Pages that follow each other.
+/// A range of consecutive pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Told")]
+#[serde(try_from = "UncheckedPageRun")]
 pub struct Run {
     /// First byte.
     pub start: u64,
@@ -27,7 +27,7 @@ pub struct Run {
     pub pages: u32,
 }
 
-/// A run as a peer tells it.
+/// A page range received from a peer, before validation.
 #[derive(Deserialize)]
 struct Told {
     start: u64,
@@ -57,19 +57,20 @@ impl Run {
     }
 }
 
-/// What tells a changed page of a home mapping from a page that home has anyway.
+/// How to recognize the pages of a file mapping that differ from the file at home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Changed {
-    /// At home: it is a private copy.
+    /// At home: the page is a private (copy-on-write) copy.
     Copied,
-    /// At a guest: it was written since it was fetched.
+    /// On a guest: the page has been written since it was fetched.
     Written,
 }
 
-/// The pages that a rebuilt process needs from this one: all private content, nothing that home can give again.
+/// Returns the pages needed to restore the process: all private content, but no pages that can be fetched from home
+/// again.
 ///
 /// # Errors
-/// When the pagemap cannot be read.
+/// Fails if the pagemap cannot be read.
 pub fn content(pagemap: &File, layout: &Layout, changed: Changed) -> Result<Vec<Run>, Errno> {
     let in_memory = pagemap::PRESENT | pagemap::SWAPPED;
     let private =
@@ -81,10 +82,10 @@ pub fn content(pagemap: &File, layout: &Layout, changed: Changed) -> Result<Vec<
         Changed::Written => Query { mask: pagemap::WRITTEN, any_of: in_memory, ..Query::default() },
     };
     let mut runs = Vec::new();
-    // What is shared travels by itself.
+    // Shared memory is transferred separately.
     for vma in layout.vmas.iter().filter(|vma| !matches!(vma.backing, Backing::Shared { .. })) {
         let query = if vma.backing == Backing::Home { of_file } else { private };
-        // No run crosses from one mapping to the next: they are written in different ways.
+        // A run never spans two mappings, because different mappings are written in different ways.
         let mut inside = Vec::new();
         for region in pagemap::scan(pagemap, vma.start, vma.end, pagemap::without_guards(query))? {
             push(&mut inside, region.start, region.end);
@@ -94,7 +95,7 @@ pub fn content(pagemap: &File, layout: &Layout, changed: Changed) -> Result<Vec<
     Ok(runs)
 }
 
-/// The runs without one page: the one that holds homing's own code.
+/// Removes one page from the runs. Used for the page that holds homing's injected code.
 #[must_use]
 pub fn without(runs: Vec<Run>, page: u64) -> Vec<Run> {
     let mut rest = Vec::with_capacity(runs.len() + 1);
@@ -112,8 +113,8 @@ pub fn without(runs: Vec<Run>, page: u64) -> Vec<Run> {
     rest
 }
 
-/// Splits runs into groups of at most `pages_max` pages, each a batch on the wire. They are made one by one: a run may
-/// have millions.
+/// Splits runs into batches of at most `pages_max` pages. The batches are produced lazily, because a run may have
+/// millions of pages.
 pub fn batches(runs: &[Run], pages_max: u32) -> impl Iterator<Item = Vec<Run>> {
     let mut rest = runs.iter().copied().filter(|run| run.pages > 0);
     let mut next = rest.next();
@@ -132,19 +133,19 @@ pub fn batches(runs: &[Run], pages_max: u32) -> impl Iterator<Item = Vec<Run>> {
     })
 }
 
-/// Reads the pages of a batch, one behind the other.
+/// Reads the pages of a batch into one contiguous buffer.
 ///
 /// # Errors
-/// When the process is gone, or a page is not there any more.
+/// Fails if the process has exited or a page is no longer mapped.
 pub fn read(pid: u32, memory: &File, runs: &[Run]) -> io::Result<Vec<u8>> {
-    // The fast way obeys the protection; memory that the program itself may not read goes the other way.
+    // process_vm_readv is faster but respects page protection, so fall back to /proc/PID/mem for unreadable pages.
     gather(runs, |start, part| procvm::read(pid, start, part).or_else(|_| memory.read_exact_at(part, start)))
 }
 
 /// Reads the pages of a batch through `/proc/PID/mem` alone, which never waits for a userfaultfd.
 ///
 /// # Errors
-/// As [`read`].
+/// Fails in the same cases as [`read`].
 pub fn read_forced(memory: &File, runs: &[Run]) -> io::Result<Vec<u8>> {
     gather(runs, |start, part| memory.read_exact_at(part, start))
 }
@@ -159,17 +160,18 @@ fn gather(runs: &[Run], read: impl Fn(u64, &mut [u8]) -> io::Result<()>) -> io::
     Ok(data)
 }
 
-/// Puts the pages of a batch in place, in a process that does not run.
+/// Writes the pages of a batch into a stopped process.
 ///
 /// # Errors
-/// When the process is gone or has no such memory; `InvalidData` when the batch is shorter than its runs say.
+/// Fails if the process has exited or the memory is not mapped, and with `InvalidData` if the length of `data` does not
+/// match the runs.
 pub fn write(memory: &File, missing: Option<&OwnedFd>, runs: &[Run], data: &[u8]) -> io::Result<()> {
     let mut rest = data;
     for run in runs {
         let (part, behind) = rest.split_at_checked(run.bytes()).ok_or(io::ErrorKind::InvalidData)?;
         rest = behind;
         if memory.write_all_at(part, run.start).is_err() {
-            // A page that is still missing behind the userfaultfd cannot be written, only supplied.
+            // A missing page in a userfaultfd range cannot be written directly. It must be installed with UFFDIO_COPY.
             let Some(uffd) = missing else { return Err(io::Error::from_raw_os_error(libc::EFAULT)) };
             supply(memory, uffd, run.start, part)?;
         }
@@ -190,7 +192,7 @@ fn supply(memory: &File, uffd: &OwnedFd, start: u64, data: &[u8]) -> io::Result<
     Ok(())
 }
 
-/// Appends a range, joined with the last run if it follows that.
+/// Appends a range, merging it with the last run if they are adjacent.
 pub fn push(runs: &mut Vec<Run>, start: u64, end: u64) {
     let mut start = start;
     while start < end {
@@ -215,7 +217,7 @@ mod tests {
     fn a_peer_cannot_tell_of_pages_that_cannot_be() {
         let told = |start, pages| {
             let mut bytes = Vec::new();
-            wire::encode(&Run { start, pages }, &mut bytes).expect("a message");
+            wire::encode(&Run { start, pages }, &mut bytes).expect("the page range should encode");
             wire::decode::<Run>(&bytes).is_ok()
         };
         assert!(told(0x1000, 1) && told((1 << 56) - PAGE, 1));

@@ -1,67 +1,65 @@
-//! How many rounds of pre-copy are worth it: a state machine that is told what each look at the memory found.
+//! Decides how many pre-copy rounds are worthwhile, from the number of dirty bytes that each memory scan finds.
 //!
 //! ```text
-//!          Found(bytes)                     Placed(bytes, time)
-//!   ┌────────────────────▶ send a round ────────────────────────┐
-//!  look                                                         │
-//!   ▲ └──▶ freeze: little is left, or no round makes it less    │
-//!   └───────────────────────────────────────────────────────────┘
+//! scan ── Scanned(bytes) ──▶ send a round ── Delivered(bytes, time) ──▶ scan again
+//! scan ── Scanned(bytes) ──▶ freeze, if little is left or the rounds do not converge
 //! ```
 
 use std::time::Duration;
 
-/// What happened.
+/// An input to the pre-copy state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// So many bytes differ at the receiver.
+    /// A scan found this many bytes that are out of date at the receiver.
     Found(u64),
-    /// So many bytes are in place there, and it took so long.
+    /// A round installed this many bytes at the receiver, in this time.
     Placed(u64, Duration),
 }
 
-/// What is to be done.
+/// The next step of the pre-copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Send what was found, while the program runs.
+    /// Send the dirty pages while the program runs.
     Send,
-    /// See what has changed since.
+    /// Scan for pages that have changed since the last scan.
     Look,
-    /// Freeze the program; the rest goes then.
+    /// Freeze the program and then send the remaining pages.
     Freeze,
 }
 
-/// The pre-copy of one family for one move.
+/// The pre-copy state of one migration.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Precopy {
     rounds: u32,
-    /// The least that a look has found so far.
+    /// Smallest number of dirty bytes that any scan has found.
     least: Option<u64>,
-    /// Looks in a row that found hardly less than that: garbage collectors dirty now more and now less.
+    /// Number of consecutive scans that barely improved on the minimum. One is tolerated, because garbage collectors
+    /// dirty memory in bursts.
     stuck: u32,
     bytes_per_second: Option<u64>,
-    /// What the last look found.
+    /// Dirty bytes found by the last scan.
     found: u64,
-    /// What the first round has taken, and what had changed behind it.
+    /// Duration of the first round, and the bytes dirtied during it.
     first: Option<(Duration, u64)>,
 }
 
 impl Precopy {
-    /// Rounds sent so far.
+    /// Returns the number of rounds sent so far.
     #[must_use]
     pub fn rounds(&self) -> u32 {
         self.rounds
     }
 
-    /// How long it would take to send what the last look has found, at the rate of the last round; nothing if none was
-    /// sent.
+    /// Estimates the time to send the dirty bytes of the last scan at the rate of the last round. Returns zero if no
+    /// round was sent.
     #[must_use]
     pub fn rest(&self) -> Duration {
         let Some(rate) = self.bytes_per_second else { return Duration::ZERO };
         Duration::from_millis(self.found.saturating_mul(1000) / rate.max(1))
     }
 
-    /// How many bytes the program changes in a second, if that is looked at after as long as all of its memory takes: what
-    /// it changes again and again counts once. 0 if no round was sent.
+    /// Returns the bytes dirtied per second during the first round, which sends all memory. A page written repeatedly
+    /// counts once. Returns 0 if no round was sent.
     #[must_use]
     pub fn dirty_rate(&self) -> u64 {
         let Some((lasted, changed)) = self.first else { return 0 };
@@ -69,7 +67,7 @@ impl Precopy {
         u64::try_from(rate).unwrap_or(u64::MAX)
     }
 
-    /// Takes an event, says what follows.
+    /// Handles an event and returns the next step.
     pub fn step(&mut self, event: Event) -> Action {
         match event {
             Event::Found(bytes) => {
@@ -105,30 +103,30 @@ impl Precopy {
     }
 }
 
-/// Less than this costs the program nothing that it would notice.
+/// Below this many dirty bytes, sending them while frozen causes no noticeable downtime.
 pub const BYTES_MIN: u64 = 256 * 1024;
 
-/// What is left may take so long, at the rate of the round before.
+/// Target time for sending the remaining pages while frozen, at the rate of the previous round.
 const REST_GOAL: Duration = Duration::from_millis(4);
 
-/// A program that dirties its memory as fast as the line takes it is frozen after so many fruitless looks.
+/// Number of scans without progress after which a program that dirties memory as fast as the link carries it is frozen.
 const STUCK_MAX: u32 = 2;
 
-/// In any case.
+/// Hard limit on the number of rounds.
 const ROUNDS_MAX: u32 = 12;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Virtual time: a line of `line` bytes/s, a program that dirties `dirty` bytes/s of a working set.
+    /// Simulates a pre-copy at `bandwidth` bytes/s of a program that dirties `dirty` bytes/s of its working set.
     fn run(heap: u64, dirty: u64, working_set: u64, line: u64) -> (u32, u64) {
         let mut precopy = Precopy::default();
         let mut found = heap;
         while precopy.step(Event::Found(found)) == Action::Send {
             let time = Duration::from_micros(found * 1_000_000 / line);
             assert_eq!(precopy.step(Event::Placed(found, time)), Action::Look);
-            found = (dirty * u64::try_from(time.as_micros()).expect("short") / 1_000_000).min(working_set);
+            found = (dirty * u64::try_from(time.as_micros()).expect("the duration should fit in a u64") / 1_000_000).min(working_set);
         }
         (precopy.rounds(), found)
     }

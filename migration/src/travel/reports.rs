@@ -1,8 +1,8 @@
-//! What the kernel reports about watched memory: missing pages, forks, and on older kernels writes.
+//! Reads userfaultfd events: missing pages, forks and, on older kernels, write faults.
 //!
-//! Where the kernel does not [track writes](kernel::tracks_writes) by itself, a program waits at its first write to each
-//! protected page. A thread that does nothing else lets it go on: the warden's own threads write to the program's
-//! memory, too, and would otherwise wait for themselves.
+//! If the kernel does not [track writes](kernel::tracks_writes) asynchronously, a program blocks on its first write to
+//! each protected page. A dedicated thread resolves these faults, because the warden's other threads also write to the
+//! program's memory and would deadlock on their own faults.
 
 use std::collections::VecDeque;
 use std::io::{PipeReader, PipeWriter, Write, pipe};
@@ -16,52 +16,52 @@ use crate::sys::uffd::{self, Event};
 use crate::sys::{Errno, kernel};
 use crate::travel::pages::PAGE;
 
-/// The reports of one userfaultfd, in their order. Whatever it watches is free again when this and all duplicates of the
-/// descriptor are gone.
+/// The events of one userfaultfd, in order. The memory is unregistered once this value and all duplicates of the
+/// descriptor are dropped.
 #[derive(Debug)]
 pub struct Reports {
     uffd: Arc<OwnedFd>,
     sorted: Option<Sorted>,
 }
 
-/// How it is where writes are reported, too.
+/// Handle to the thread that resolves write faults and queues all other events. Used only on older kernels.
 #[derive(Debug)]
 struct Sorted {
     others: Arc<Mutex<VecDeque<Event>>>,
-    /// Readable when there are others.
+    /// Readable while the queue is not empty.
     news: PipeReader,
-    /// The thread ends when this is closed.
+    /// Closing this pipe stops the thread.
     _end: PipeWriter,
 }
 
 impl Reports {
-    /// Begins to hear them.
+    /// Starts reading events from `uffd`.
     ///
     /// # Errors
-    /// When there are no more descriptors or threads.
+    /// Fails if a pipe or the thread cannot be created.
     pub fn of(uffd: OwnedFd) -> std::io::Result<Reports> {
         let uffd = Arc::new(uffd);
         let sorted = if kernel::tracks_writes() { None } else { Some(Sorted::begin(&uffd)?) };
         Ok(Reports { uffd, sorted })
     }
 
-    /// The userfaultfd.
+    /// Returns the userfaultfd.
     #[must_use]
     pub fn uffd(&self) -> BorrowedFd<'_> {
         self.uffd.as_fd()
     }
 
-    /// Readable when [`Reports::next`] has something.
+    /// Returns a descriptor that is readable when [`UffdEvents::next`] has an event.
     #[must_use]
     pub fn readiness(&self) -> BorrowedFd<'_> {
         self.sorted.as_ref().map_or(self.uffd.as_fd(), |sorted| sorted.news.as_fd())
     }
 
-    /// The next one; `None` when there is none now. What the kernel has reported before something else happened is known
-    /// when that is known.
+    /// Returns the next event, or `None` if none is pending. Ordering is preserved: if the kernel reported an event
+    /// before something else happened, the event is available by the time the caller learns of the latter.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Returns the errno of reading the userfaultfd.
     pub fn next(&self) -> Result<Option<Event>, Errno> {
         let Some(Sorted { others, news, .. }) = &self.sorted else {
             return uffd::next_event(self.uffd.as_fd());
@@ -69,7 +69,7 @@ impl Reports {
         let mut others = lock(others);
         let next = others.pop_front();
         if next.is_some() {
-            // One byte for each, which is there already.
+            // The pipe holds one byte per queued event, so this read does not block.
             let _ = std::io::Read::read(&mut &*news, &mut [0]);
         }
         Ok(next)
@@ -87,12 +87,12 @@ impl Sorted {
     }
 }
 
-/// Lets writes through at once, and keeps everything else.
+/// Resolves write faults immediately and queues all other events.
 fn sort(uffd: &OwnedFd, end: &PipeReader, others: &Mutex<VecDeque<Event>>, mut tell: PipeWriter) {
     let mut waiting = Vec::new();
     loop {
         let mut polled = [PollFd::new(uffd, PollFlags::IN), PollFd::new(end, PollFlags::IN)];
-        // A fork that is under way may end without another report.
+        // Retry on a timer, because a fork in progress may finish without another event.
         let again = Timespec { tv_sec: 0, tv_nsec: 1_000_000 };
         if poll(&mut polled, Some(&again).filter(|_| !waiting.is_empty()))
             .is_err_and(|error| error != rustix::io::Errno::INTR)
@@ -114,7 +114,8 @@ fn sort(uffd: &OwnedFd, end: &PipeReader, others: &Mutex<VecDeque<Event>>, mut t
             }
         }
         drop(kept);
-        // EAGAIN: a fork is under way. Whatever else fails is no longer protected.
+        // Retry on EAGAIN, which means that a fork is in progress. After any other error the page is no longer
+        // protected.
         waiting.retain(|page| {
             uffd::protect(uffd.as_fd(), *page, PAGE, false).is_err_and(|errno| errno.0 == libc::EAGAIN)
         });
@@ -133,7 +134,7 @@ mod tests {
     use crate::sys::pagemap::{self, PRESENT, Query, WRITTEN};
     use crate::sys::uffd::{Purpose, Watch};
 
-    /// The pages of the range that were written since they came or were protected.
+    /// Returns the indexes of the pages that were written since they were installed or last protected.
     fn written(pagemap: &File, start: u64, protect: Option<BorrowedFd<'_>>) -> Vec<u64> {
         let query = Query { mask: PRESENT | WRITTEN, protect, ..Query::default() };
         let found = pagemap::scan(pagemap, start, start + PAGES * PAGE, query).unwrap();

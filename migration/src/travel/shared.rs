@@ -1,8 +1,8 @@
-//! Memory that several processes can have, as `mmap` with `MAP_SHARED`, `memfd_create`, `shm_open`, `sem_open` and `shmget`
-//! make it: by what it is known at every node.
+//! Identifies and accesses shared memory, as created by `mmap` with `MAP_SHARED`, `memfd_create`, `shm_open`,
+//! `sem_open` and `shmget`.
 //!
-//! To the kernel it is a file in memory, also where no program has opened one. Its file system and its inode number at home stand for
-//! it everywhere.
+//! The kernel represents all of these as tmpfs files, even if no program has opened one. The device and inode number at
+//! home form an ID that identifies the object on every node.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use crate::pinned::Pinned;
 use crate::procfs::{self, MapLine};
 
-/// The number of the memory that a mapping of a process at home shows.
+/// Returns the ID of the shared memory object behind a mapping of a process at home.
 ///
 /// The name only selects among the files of tmpfs: a user with a mount namespace can give any file any name. A mapping that has
 /// disappeared since it was listed is judged by its name, which is safe because [`open`] checks again.
@@ -25,7 +25,7 @@ pub fn at_home(pid: u32, map: &MapLine) -> Option<u64> {
     by_name(map).filter(|_| is_in_memory())
 }
 
-/// Whether a descriptor of a process at home refers to such memory.
+/// Returns whether a descriptor of a process at home refers to shared memory.
 #[must_use]
 pub fn is_descriptor(pid: u32, fd: u64) -> bool {
     let file = Pinned::descriptor(pid, fd);
@@ -39,49 +39,49 @@ fn by_name(map: &MapLine) -> Option<u64> {
     number(major?, minor?, map.inode)
 }
 
-/// The number of an open file, if it is memory.
+/// Returns the shared memory ID of an open file, or `None` if it cannot be shared memory.
 #[must_use]
 pub fn of_file(file: &Metadata) -> Option<u64> {
     number(major(file.dev()), minor(file.dev()), file.ino())
 }
 
-/// Each file system in memory counts its files from one, and has no device of its own.
+/// Combines device and inode into an ID. Each tmpfs numbers its inodes from one and has an anonymous device (major 0).
 fn number(major: u32, minor: u32, inode: u64) -> Option<u64> {
     let is_possible = major == 0 && minor < 1 << 16 && inode < 1 << INODE_BITS;
     is_possible.then_some(u64::from(minor) << INODE_BITS | inode)
 }
 
-/// Whether the memory of this mapping can be open as a file, too.
+/// Returns whether a program can also have this mapping's memory open as a file (POSIX shared memory or a memfd).
 #[must_use]
 pub fn has_file(map: &MapLine) -> bool {
     is_name(&map.name)
 }
 
-/// Whether this is how the kernel calls memory that is a file.
+/// Returns whether `name` is the path of a POSIX shared memory object or a memfd.
 #[must_use]
 pub fn is_name(name: &str) -> bool {
     name.starts_with(POSIX) || name.starts_with(MEMFD) && name.ends_with(NO_NAME)
 }
 
-/// Opens the memory with this number through a mapping of it. The caller is root, so it must ask for `writes` only if
-/// [`procfs::may_write_through`] allows it.
+/// Opens the shared memory object with ID `memory` through a mapping of it. The caller is root, so it must set `writes`
+/// only if [`procfs::may_write_through`] allows it.
 ///
 /// # Errors
-/// The kernel's; also when the process has unmapped it, or mapped something else there.
+/// Fails if a system call fails, or if the process has unmapped the object or mapped something else there.
 pub fn open(pid: u32, mapping: Range<u64>, memory: u64, writes: bool) -> io::Result<File> {
     let file = Pinned::mapping(pid, mapping)?;
     let seen = file.metadata()?;
     let inode = procfs::listed_inode(seen.ino(), &file.name()?);
     if !file.is_in_memory() || number(major(seen.dev()), minor(seen.dev()), inode) != Some(memory) {
-        return Err(io::Error::other("a mapping of shared memory was replaced"));
+        return Err(io::Error::other("a shared memory mapping was replaced by another mapping"));
     }
     file.open(writes)
 }
 
-/// What was ever written in a part of it. All else is zero, and takes no memory.
+/// Returns the ranges within `part` that contain data. The rest are holes, which read as zero and use no memory.
 ///
 /// # Errors
-/// The kernel's.
+/// Returns the errno of `lseek`.
 pub fn written(file: &File, part: Range<u64>) -> io::Result<Vec<Range<u64>>> {
     let mut found = Vec::new();
     let mut at = part.start;
@@ -92,10 +92,10 @@ pub fn written(file: &File, part: Range<u64>) -> io::Result<Vec<Range<u64>>> {
     Ok(found)
 }
 
-/// Where the next byte lies that was ever written, from this one on.
+/// Returns the offset of the first data at or after `from` (`SEEK_DATA`).
 ///
 /// # Errors
-/// The kernel's.
+/// Returns the errno of `lseek`.
 pub fn next_written(file: &File, from: u64) -> io::Result<Option<u64>> {
     match seek(file, SeekFrom::Data(from)) {
         Ok(start) => Ok(Some(start)),
@@ -104,10 +104,10 @@ pub fn next_written(file: &File, from: u64) -> io::Result<Option<u64>> {
     }
 }
 
-/// Gives a part of it back: it is zero again.
+/// Punches a hole: frees the memory of `part`, which then reads as zero.
 ///
 /// # Errors
-/// The kernel's.
+/// Returns the errno of `fallocate`.
 pub fn free(file: &File, part: Range<u64>) -> io::Result<()> {
     if part.is_empty() {
         return Ok(());
@@ -116,10 +116,10 @@ pub fn free(file: &File, part: Range<u64>) -> io::Result<()> {
     Ok(fallocate(file, hole, part.start, part.end - part.start)?)
 }
 
-/// Reads from there on. What lies behind its end is zero.
+/// Fills `data` from offset `start`. Bytes past the end of the file read as zero.
 ///
 /// # Errors
-/// The kernel's.
+/// Returns the errno of `pread`.
 pub fn read(file: &File, start: u64, data: &mut [u8]) -> io::Result<()> {
     let mut done = 0;
     while done < data.len() {
@@ -136,10 +136,10 @@ pub fn read(file: &File, start: u64, data: &mut [u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// What `/proc/PID/maps` calls memory that was mapped without a file.
+/// Name of an anonymous shared mapping in `/proc/PID/maps`.
 const ANONYMOUS: &str = "/dev/zero (deleted)";
 const MEMFD: &str = "/memfd:";
-/// Of `shm_open` and `sem_open`.
+/// Path prefix of objects created by `shm_open` and `sem_open`.
 const POSIX: &str = "/dev/shm/";
 const NO_NAME: &str = " (deleted)";
 const INODE_BITS: u32 = 48;
@@ -175,7 +175,7 @@ mod tests {
         ] {
             assert_eq!(by_name(&map(name, true)), memory, "{name}");
         }
-        assert_eq!(by_name(&map("/memfd:pool (deleted)", false)), None, "a copy of its own");
+        assert_eq!(by_name(&map("/memfd:pool (deleted)", false)), None, "a private mapping is not shared memory");
         let of_disk = MapLine { device: "08:01".into(), ..map("/dev/shm/pool", true) };
         assert_eq!(by_name(&of_disk), None);
     }

@@ -1,5 +1,5 @@
-//! What belongs to a process beside its image. An image cannot grow, since earlier versions could not read it: this travels
-//! before it, as named facts, between wardens that know of supplements.
+//! Process state that is not part of the image. The image format is fixed, because older versions could not decode new
+//! fields. This state is sent before the image, as named attributes, between wardens that support supplements.
 
 use std::ops::{Add, Range};
 
@@ -9,31 +9,31 @@ use transport::Facts;
 use crate::process::limits::Limits;
 use crate::travel::image::{FamilyImage, Hints, Layout, ProcessImage};
 
-/// Of one process.
+/// The additional state of one process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Supplement {
-    /// The processor time that it has used.
+    /// CPU time that the process has used.
     pub account: Account,
-    /// Those on its memory. Home alone tells them.
+    /// Resource limits on the process's memory. Only home sends them.
     pub limits: Option<Limits>,
-    /// The kernel lets it use the tile registers of AMX, which a process has to ask for (arch_prctl(2)).
+    /// Whether the process may use the AMX tile registers, a permission that it must request with arch_prctl(2).
     pub may_use_tiles: bool,
     /// Its shared mappings that are not writable. Only home sends them.
     pub read_only: Vec<Range<u64>>,
 }
 
-/// Processor time that the kernel of the next node knows nothing of.
+/// CPU time used on earlier nodes, which the destination's kernel does not know about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
-    /// Until the process left home.
+    /// CPU time used before the process left home.
     pub at_home: Spent,
-    /// At guests since then.
+    /// CPU time used on guests since the process left home.
     pub away: Spent,
-    /// At guests, by the children that it has waited for.
+    /// CPU time used on guests by children that the process has waited for.
     pub children: Spent,
-    /// Anywhere, by thread id.
+    /// CPU time used on all nodes, by thread ID.
     pub threads: Vec<(u32, Spent)>,
-    /// Travels as a fact of its own.
+    /// Peak memory usage, which is sent as a separate attribute.
     #[serde(skip)]
     pub peaks: Peaks,
 }
@@ -41,23 +41,23 @@ pub struct Account {
 /// The largest resident set sizes in KiB, as in `ru_maxrss`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peaks {
-    /// The peak of the process at former nodes.
+    /// Peak of the process on earlier nodes.
     pub own: u64,
     /// The peak of the children that it has waited for at guests.
     pub children: u64,
 }
 
-/// Processor time in microseconds.
+/// CPU time in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spent {
-    /// In the program's own code.
+    /// Time in user mode.
     pub user: u64,
-    /// In the kernel.
+    /// Time in kernel mode.
     pub system: u64,
 }
 
 impl Spent {
-    /// From the two times at the start of a `struct rusage`.
+    /// Decodes `ru_utime` and `ru_stime` from the start of a `struct rusage`.
     #[must_use]
     pub fn from_usage(raw: &[u8; 32]) -> Spent {
         let word = |at: usize| u64::from_le_bytes(raw.as_chunks().0[at]);
@@ -65,7 +65,7 @@ impl Spent {
         Spent { user: micros(0), system: micros(2) }
     }
 
-    /// As those two times.
+    /// Encodes the times as `ru_utime` and `ru_stime`.
     #[must_use]
     pub fn to_usage(self) -> Vec<u8> {
         let Spent { user, system } = self;
@@ -73,7 +73,7 @@ impl Spent {
     }
 }
 
-/// Peers and programs may tell any number.
+/// The addition saturates, because peers and programs can supply arbitrary values.
 impl Add for Spent {
     type Output = Spent;
 
@@ -83,7 +83,7 @@ impl Add for Spent {
 }
 
 impl FamilyImage {
-    /// Those of all processes, in their order.
+    /// Encodes the supplement of each process, in the order of the processes.
     #[must_use]
     pub fn supplements(&self) -> Vec<Facts> {
         let tell = |process: &ProcessImage| {
@@ -95,7 +95,7 @@ impl FamilyImage {
         self.processes.iter().map(tell).collect()
     }
 
-    /// Takes in what was told before the image; a process does without what is missing.
+    /// Applies the supplements that were received before the image. Missing attributes get their defaults.
     pub fn supplement(&mut self, told: &[Facts]) {
         for (process, facts) in self.processes.iter_mut().zip(told) {
             process.supplement = Supplement {
@@ -114,7 +114,7 @@ impl FamilyImage {
     }
 }
 
-/// The mappings that have hints, by their index.
+/// Returns the `madvise` hints of the mappings that have any, with each mapping's index.
 fn hints(layout: &Layout) -> Vec<(u32, Hints)> {
     let all = (0..).zip(layout.vmas.iter().map(|vma| vma.advice.hints));
     all.filter(|(_, hints)| *hints != Hints::default()).collect()
@@ -127,7 +127,7 @@ const LIMITS: &str = "limits";
 const READ_ONLY: &str = "read-only";
 const TILES: &str = "tiles";
 
-/// In a second.
+/// Microseconds per second.
 const MICROS: u64 = 1_000_000;
 
 #[cfg(test)]

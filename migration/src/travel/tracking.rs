@@ -1,10 +1,10 @@
-//! Which pages of a process its copy at another node lacks, while the process runs and once it stands still.
+//! Dirty page tracking: finds the pages that the destination lacks, both while the process runs and once it is frozen.
 //!
-//! What a look finds is write-protected in the same pass (`PAGEMAP_SCAN` with a userfaultfd in asynchronous mode), so
-//! a write between the look and the reading of the page is seen by the next look. Older kernels do it in two steps, see
-//! [`crate::travel::reports`]. A mapping that is not watched yet
-//! (new, moved, or mapped again at the same addresses) refuses the protection with EPERM; it is watched from then on
-//! and all of it counts as changed. So nothing is taken for clean that was not looked at.
+//! A scan write-protects the pages that it finds in the same pass (`PAGEMAP_SCAN` with a userfaultfd in asynchronous
+//! mode), so a write between the scan and the reading of a page is found by the next scan. Older kernels need two
+//! steps, see [`crate::travel::reports`]. Protecting a mapping that is not registered yet (new, moved, or remapped at
+//! the same addresses) fails with EPERM. The mapping is then registered and all of it counts as dirty, so no page is
+//! assumed to be clean without a scan.
 
 use std::fs::File;
 use std::ops::Range;
@@ -26,53 +26,54 @@ use crate::travel::image::{Backing, Layout, Vma};
 use crate::travel::pages::{Changed, PAGE, Run, push};
 use crate::travel::reports::Reports;
 
-/// Whether the process runs, and what of it a round may send.
+/// Whether the process is running, which determines what a round may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It runs: only its anonymous memory is looked at. Private copies of file pages are few, and what the kernel says
-    /// of a file mapping changes its meaning while the program maps, drops and fetches.
+    /// The process is running, and only its anonymous memory is scanned. Private copies of file pages are few, and the
+    /// pagemap of a file mapping is ambiguous while the program maps, drops and fetches pages.
     Running,
-    /// It stands still: what is found now is all.
+    /// The process is frozen, so the scan is complete and final.
     Still,
 }
 
-/// What the receiver lacks, and what it has too much.
+/// The result of a scan: the pages that the receiver must add, update or drop.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     /// Pages to be sent.
     pub send: Vec<Run>,
-    /// Pages that were sent and hold nothing any more.
+    /// Pages that were sent earlier and have since been discarded by the process.
     pub gone: Vec<Run>,
-    /// One empty page of each block of 2 MiB that gets its first pages now and is not filled: it must not become a huge page.
+    /// One empty page of each 2 MiB block that now gets its first pages but is not filled. The block must not become a
+    /// huge page.
     pub holes: Vec<Run>,
-    /// Of a process that stands still: pages that fault, as the program wants it.
+    /// Guard pages that the program has installed. Filled in only when the process is frozen.
     pub guards: Vec<Run>,
 }
 
 impl Changes {
-    /// Size of what is to be sent.
+    /// Returns the number of bytes to send.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.send.iter().map(|run| run.bytes() as u64).sum()
     }
 }
 
-/// What must be remembered of a body's memory when looks take the kernel's own signs away: for home mappings it counts
-/// what was ever written.
+/// Remembers which pages of a body's file mappings were ever written. Scans clear the kernel's written bits, but such
+/// pages still differ from the file at home.
 #[derive(Debug, Default)]
 pub struct Written {
-    /// Pages that were written since they were fetched, seen by some look.
+    /// Pages that a scan has found to be written since they were fetched.
     pages: RangeSet<u64>,
-    /// Ranges that were mapped anew since the last look.
+    /// Ranges that were remapped since the last scan.
     renewed: RangeSet<u64>,
 }
 
-/// Shared by whoever maps files for a body and whoever looks at its pages.
+/// A write history shared between the code that maps files for a body and the code that scans its pages.
 #[derive(Clone, Debug, Default)]
 pub struct SharedWritten(Arc<Mutex<Written>>);
 
 impl SharedWritten {
-    /// These addresses hold another mapping now.
+    /// Records that `range` now holds a different mapping.
     pub fn renew(&self, range: Range<u64>) {
         if range.is_empty() {
             return;
@@ -82,9 +83,10 @@ impl SharedWritten {
         written.renewed.insert(range);
     }
 
-    /// Supplies a missing page from home by means of `copy`, which says whether the page was missing: then whatever was
-    /// written to it before was dropped. No look comes between both, which could take a write after the copy for one
-    /// before it. No memory is registered for tracking meanwhile either, so `copy` can check what is mapped and rely on it.
+    /// Installs a missing page from home by calling `copy`, which returns whether the page was missing. If it was,
+    /// earlier writes to it were discarded and are forgotten. The lock keeps a scan from running in between and
+    /// mistaking a write after the copy for one before it. It also keeps memory from being registered for tracking, so
+    /// `copy` can check what is mapped and rely on the result.
     pub fn supply(&self, page: Range<u64>, copy: impl FnOnce() -> bool) -> bool {
         let mut written = self.lock();
         let supplied = copy();
@@ -104,7 +106,7 @@ impl SharedWritten {
         Ok(regions.iter().flat_map(|region| without(&written.pages, &(region.start..region.end))).collect())
     }
 
-    /// What holds for a child whose memory is a copy.
+    /// Returns a copy of the history for a forked child.
     #[must_use]
     pub fn forked(&self) -> SharedWritten {
         let pages = self.lock().pages.clone();
@@ -116,25 +118,26 @@ impl SharedWritten {
     }
 }
 
-/// The pages of one process during one transfer.
+/// Tracks the dirty pages of one process during one transfer.
 #[derive(Debug)]
 pub struct Tracking {
     pagemap: File,
     changed: Changed,
-    /// Without it nothing is known to be clean, so nothing is sent before the process stands still.
+    /// The userfaultfd that tracks writes. Without it no page is known to be clean, so nothing is sent before the
+    /// freeze.
     reports: Option<Arc<Reports>>,
     left_out: Vec<u64>,
     written: SharedWritten,
-    /// As the receiver knows it.
+    /// The layout that the receiver currently has.
     layout: Layout,
-    /// Pages of which the receiver has some content.
+    /// Pages of which the receiver has some version.
     there: RangeSet<u64>,
-    /// Those whose content was right at the last look and has not been written since, as far as is known.
+    /// Pages that were up to date at the receiver at the last scan and are not known to have been written since.
     current: RangeSet<u64>,
 }
 
 impl Tracking {
-    /// Nothing was sent yet. `left_out` are pages that do not travel: homing's own code.
+    /// Creates a tracker for a new transfer. `excluded_pages` are never sent; they hold homing's injected code.
     #[must_use]
     pub fn new(
         pagemap: File,
@@ -155,10 +158,10 @@ impl Tracking {
         }
     }
 
-    /// Looks at every mapping of the layout, which the receiver must be told before what is found.
+    /// Scans every mapping of `layout` for changes. The receiver must get the layout before the changed pages.
     ///
     /// # Errors
-    /// The kernel's, when the process is gone.
+    /// Returns the errno of the pagemap scan if the process has exited.
     pub fn look(&mut self, layout: &Layout, phase: Phase) -> Result<Changes, Errno> {
         for range in std::mem::take(&mut self.written.lock().renewed) {
             self.current.remove(range);
@@ -188,7 +191,7 @@ impl Tracking {
                 holes::find(&mut changes.holes, vma, &content, &self.there);
             }
             if phase == Phase::Still {
-                // What faults has no content any more, and needs no word of it.
+                // Guard pages lose their content anyway, so they need not be listed as discarded.
                 content.extend(guards.iter().cloned());
                 runs(&mut changes.guards, guards);
                 let sent = self.there.overlapping(vma.start..vma.end);
@@ -199,7 +202,7 @@ impl Tracking {
         Ok(changes)
     }
 
-    /// These pages have been read since the last look, and are on their way to the receiver.
+    /// Records that these pages were read after the last scan and sent to the receiver.
     pub fn sent(&mut self, runs: &[Run]) {
         for run in runs {
             self.there.insert(run.start..run.end());
@@ -207,15 +210,15 @@ impl Tracking {
         }
     }
 
-    /// These pages did not arrive as they were sent. Unless they are sent again, the next look finds them.
+    /// Records that these pages were corrupted in transit. Unless they are resent, the next scan reports them.
     pub fn damaged(&mut self, runs: &[Run]) {
         for run in runs {
             self.current.remove(run.start..run.end());
         }
     }
 
-    /// Whatever the receiver unmaps for this layout is not right any more. It may be told so of a mapping that was not
-    /// unmapped here: what the kernel says of a running process's mappings is not of one instant.
+    /// Adopts a new layout and marks as stale every range that the receiver will unmap for it. That can include
+    /// mappings that were never unmapped here, because reading the mappings of a running process is not atomic.
     fn follow(&mut self, layout: &Layout) {
         let held: Vec<Held> = self.layout.vmas.iter().map(Held::from).collect();
         for step in plan(&held, &layout.vmas) {
@@ -226,7 +229,7 @@ impl Tracking {
         self.layout.clone_from(layout);
     }
 
-    /// Has every mapping watched, if some are not. What was not watched is not current.
+    /// Registers all mappings with the userfaultfd if any is unregistered, and marks the unregistered ones as stale.
     fn watch_all(&mut self, layout: &Layout) {
         let Some(uffd) = self.reports.as_deref().map(Reports::uffd) else { return };
         let mut is_complete = true;
@@ -239,11 +242,11 @@ impl Tracking {
         if is_complete {
             return;
         }
-        // Never a single mapping: the program may have changed it meanwhile, and a mapping that is watched in part is
-        // two mappings, which mremap refuses (measured). The kernel's own ones cannot be watched, and a body's files are
-        // already: an old kernel that was asked for writes alone would no longer report their missing pages (measured on
-        // 6.1), and whoever touches one would see zeros. At home such a kernel lets nobody write to a protected page from
-        // outside, and homing's own code is in a copy of a file's page.
+        // Register large ranges, never a single mapping: the program may have resized it, and a partly registered
+        // mapping is split in two, which makes mremap fail. The kernel's special mappings cannot be registered. A
+        // body's file mappings already are: registering them again for writes only makes an old kernel (such as 6.1)
+        // stop reporting their missing pages, which would then read as zeros. At home, such a kernel forbids writes to
+        // a protected page from another process, and homing's injected code is in a private copy of a file page.
         let mut start = 0;
         let mut apart: Vec<_> = layout.special.iter().map(|special| (special.start, special.end)).collect();
         apart.extend(layout.vmas.iter().filter(|vma| is_shared(vma)).map(|vma| (vma.start, vma.end)));
@@ -253,7 +256,7 @@ impl Tracking {
         }
         apart.push((ADDRESSES_END, ADDRESSES_END));
         apart.sort_unstable();
-        // Registered memory accepts pages from home: see `SharedWritten::supply`.
+        // Registered memory accepts pages from home, so hold the lock: see `SharedWriteHistory::install_page`.
         let _no_supply = self.written.lock();
         for (end, next) in apart {
             let first = layout.vmas.partition_point(|vma| vma.start < start);
@@ -263,16 +266,17 @@ impl Tracking {
         }
     }
 
-    /// Takes written pages out of those that are current, and protects them again. False: the mapping is not watched.
+    /// Marks written pages as stale and write-protects them again. Returns false if the mapping is not registered.
     fn note_writes(&mut self, vma: &Vma) -> bool {
         let Some(uffd) = self.reports.as_deref().map(Reports::uffd) else { return false };
         let protect = Query { protect: Some(uffd), ..self.written_in(vma) };
-        // A fork between the scan and what is remembered of it would give the child neither.
+        // Hold the lock: a child forked between the scan and the history update would inherit neither record of the
+        // write.
         let mut remembered = self.written.lock();
         let Ok(written) = pagemap::scan(&self.pagemap, vma.start, vma.end, protect) else { return false };
         for Region { start, end, .. } in written {
             self.current.remove(start..end);
-            // Whatever this was taken for: by now a file may be mapped there.
+            // Record the write whatever the backing was, because a file may be mapped there by now.
             if self.changed == Changed::Written {
                 remembered.pages.insert(start..end);
             }
@@ -280,8 +284,7 @@ impl Tracking {
         true
     }
 
-    /// The pages of a mapping that hold something the receiver cannot have from elsewhere.
-    /// Beside them, those that the program has made to fault.
+    /// Returns the pages of a mapping whose content the receiver cannot get elsewhere, and the mapping's guard pages.
     fn content(&mut self, vma: &Vma) -> Result<(RangeSet<u64>, Vec<Range<u64>>), Errno> {
         let scan = |query| pagemap::scan(&self.pagemap, vma.start, vma.end, query);
         let in_memory = without_guards(Query { any_of: PRESENT | SWAPPED, ..Query::default() });
@@ -302,8 +305,8 @@ impl Tracking {
                 let copied = with_inverted(FILE, in_memory);
                 for region in scan(Query { returned: SWAPPED, ..copied })? {
                     content.insert(region.start..region.end);
-                    // What looks swapped may be the mark of a write-protected copy that was dropped meanwhile; then
-                    // the file's content counts again, and is what a reader of the page gets.
+                    // A page reported as swapped may be the write-protection marker of a private copy that was dropped.
+                    // Reading it then yields the file's content again, so it must be resent.
                     if region.categories & SWAPPED != 0 {
                         self.current.remove(region.start..region.end);
                     }
@@ -326,7 +329,8 @@ impl Tracking {
         Ok((content, guards))
     }
 
-    /// The guard pages in mappings of files and of shared memory. Those of anonymous memory are found with its content.
+    /// Returns the guard pages in file and shared memory mappings. Those in anonymous memory are found by the content
+    /// scan.
     fn guards_in_files(&self, layout: &Layout) -> Result<Vec<Run>, Errno> {
         let mut guards = Vec::new();
         if guard() == 0 {
@@ -355,30 +359,30 @@ impl Tracking {
     }
 }
 
-/// Whether it travels by itself, once for all who have it.
+/// Returns whether the mapping is shared memory, which is transferred separately, once for all processes.
 fn is_shared(vma: &Vma) -> bool {
     matches!(vma.backing, Backing::Shared { .. })
 }
 
-/// The same pages, but for those of a category.
+/// Returns `query` restricted to pages that are not in `category`.
 fn with_inverted(category: u64, query: Query<'_>) -> Query<'_> {
     Query { inverted: query.inverted | category, mask: query.mask | category, ..query }
 }
 
-/// Whether the mapping that begins there is watched. No page of it is protected by asking.
+/// Returns whether the mapping at `start` is registered with the userfaultfd. The check does not protect any page.
 fn is_watched(pagemap: &File, uffd: BorrowedFd<'_>, start: u64) -> bool {
     if !kernel::tracks_writes() {
         return uffd::protect(uffd, start, PAGE, false).is_ok();
     }
-    // Matches no page: only the refusal matters.
+    // The query matches no page. It only tests whether the kernel accepts it.
     let mask = PRESENT | SWAPPED | FILE | ZERO;
     let probe = Query { mask, protect: Some(uffd), ..Query::default() };
     pagemap::scan(pagemap, start, start + PAGE, probe).is_ok()
 }
 
-/// Has a range watched that holds these mappings. A single one that nobody may ever write to, such as a shared one of a
-/// file opened for reading, has the kernel refuse the whole range (measured); then as many of the others as can be are.
-/// Whatever is not watched is seen so by the look.
+/// Registers a range that contains `vmas` for write tracking. The kernel rejects the whole range if one mapping can
+/// never be written, such as a shared mapping of a read-only file. The range is then bisected to register as much as
+/// possible. The scan detects mappings that remain unregistered.
 fn watch(uffd: BorrowedFd<'_>, range: Range<u64>, vmas: &[Vma]) {
     let Range { start, end } = range;
     if start >= end || uffd::register(uffd, start, end - start, Watch::Writes).is_ok() {
@@ -391,10 +395,10 @@ fn watch(uffd: BorrowedFd<'_>, range: Range<u64>, vmas: &[Vma]) {
     }
 }
 
-/// Of user space on x86_64 with four-level page tables, less the last page.
+/// End of user space on x86_64 with four-level page tables, minus the last page.
 const ADDRESSES_END: u64 = 0x7fff_ffff_f000;
 
-/// The parts of a range that are not in the set.
+/// Returns the parts of `range` that are not in `set`.
 fn without(set: &RangeSet<u64>, range: &Range<u64>) -> Vec<Range<u64>> {
     set.gaps(range).collect()
 }

@@ -1,39 +1,39 @@
-//! A program from a machine with another kernel: it keeps the vdso that it has looked up when it started, and each
-//! function there leads on to this machine's one of the same name, or makes the system call.
+//! The vDSO bridge for a program whose home runs a different kernel. The program keeps the vDSO addresses that it
+//! resolved at startup, and each function there is patched to jump to this kernel's function of the same name, or to
+//! make the system call.
 //!
 //! ```text
-//!  where the program knows it            where the body has room for it
-//!  home's [vvar]: zeros                  this kernel's [vvar]
-//!  home's [vdso]: function ──▶ gate ──▶  this kernel's [vdso]
-//!                 program ◀── gate ◀──
+//! program ──▶ patched function in home's [vdso] ──▶ gate ──▶ this kernel's [vdso]
+//! program ◀──────────────────────────────────────── gate ◀── this kernel's [vdso]
 //! ```
-//! All functions return by the gate, so a thread that must leave this kernel's code can be met there.
+//! Home's `[vvar]` holds only zeros. All functions return through the gate, so a thread that must leave this kernel's
+//! vDSO can be stopped there.
 //!
-//! The rest of home's code stays as it is. A thread that a signal has interrupted in it, and which returns to it here,
-//! finds zeros in place of the clocks' data: there that means a clock which cannot be read without the kernel, which
-//! is then asked.
+//! The rest of home's vDSO code is unchanged. A thread that was interrupted there by a signal and returns to it on this
+//! node reads zeros as clock data. The vDSO takes that for a clock that user space cannot read, and falls back to the
+//! system call.
 
 use std::ops::Range;
 
 use super::image::Image;
 
-/// Home's vdso as the program finds it here.
+/// Home's vDSO, patched to forward calls to this kernel.
 #[derive(Debug)]
 pub(super) struct Bridge {
     pub(super) code: Vec<u8>,
-    /// Where this kernel's functions return to.
+    /// Offset in the gate to which this kernel's functions return.
     pub(super) way_out: Option<usize>,
-    /// Where functions begin otherwise than at home.
+    /// The byte ranges of the patched function entry points.
     pub(super) entries: Vec<Range<usize>>,
 }
 
 impl Bridge {
-    /// Where this kernel's own vdso lies at `own_at`.
+    /// Patches `home` to forward to `own`, this kernel's vDSO, which is mapped at `own_at`.
     #[must_use]
     pub(super) fn new(home: &Image, own: &Image, own_at: u64) -> Bridge {
         let functions = own.functions();
         let mut code = home.bytes().to_vec();
-        // Behind the code of all kernels there is room up to the end of the page.
+        // On all known kernels there is zero padding between the code and the end of the page.
         let gate =
             code.len().checked_sub(GATE.len()).filter(|gate| code[*gate..].iter().all(|byte| *byte == 0));
         if let Some(gate) = gate {
@@ -46,7 +46,7 @@ impl Bridge {
                 Some((target, gate)) => lead_on(own_at + target.start as u64, place.start, gate),
                 None => call(name),
             };
-            // The functions of all kernels are longer.
+            // On all known kernels the functions are longer than the patch.
             let entry_place = place.start..place.start + entry.len();
             if entry_place.end <= place.end {
                 code[entry_place.clone()].copy_from_slice(&entry);
@@ -57,18 +57,19 @@ impl Bridge {
     }
 }
 
-/// Calls what `r11` says, on a stack that is aligned as for any call: `sub rsp, 8; call r11; add rsp, 8; ret`.
+/// Calls the address in `r11` with a correctly aligned stack: `sub rsp, 8; call r11; add rsp, 8; ret`.
 const GATE: [u8; 12] = [0x48, 0x83, 0xec, 8, 0x41, 0xff, 0xd3, 0x48, 0x83, 0xc4, 8, 0xc3];
 const BEHIND_CALL: usize = 7;
 
-/// `mov r11, to; jmp gate`, of which the first byte is at `from`. No function gets an argument in `r11`, or has to keep it.
+/// Encodes `mov r11, to; jmp gate` for placement at offset `from`. The ABI neither passes arguments in `r11` nor
+/// preserves it.
 fn lead_on(to: u64, from: usize, gate: usize) -> Vec<u8> {
     const BYTES: usize = 15;
     let distance = u32::try_from(gate.wrapping_sub(from + BYTES)).unwrap_or_default().to_le_bytes();
     [&[0x49, 0xbb][..], &to.to_le_bytes(), &[0xe9], &distance].concat()
 }
 
-/// The system call of the same name; an unknown function is not there.
+/// Encodes a function that makes the system call `name`, or returns -ENOSYS if the name is unknown.
 fn call(name: &str) -> Vec<u8> {
     let number = match name {
         "clock_gettime" => libc::SYS_clock_gettime,
@@ -87,11 +88,12 @@ fn call(name: &str) -> Vec<u8> {
     [&[0xb8][..], &number, &[0x0f, 0x05], check, &[0xc3]].concat() // mov eax, number; syscall; ...; ret
 }
 
-/// `cmp r8, -1; jne +7; mov rax, -EINVAL`. With ~0 as its fifth argument `getrandom` is asked how to allocate its state. The system
-/// call returns 0 for that and fills in nothing; after an error the C library does without the vdso.
+/// `cmp r8, -1; jne +7; mov rax, -EINVAL`. A fifth argument of ~0 asks the vDSO's `getrandom` how to allocate its
+/// state. The system call would return 0 and fill in nothing, whereas an error makes the C library stop using the vDSO
+/// for it.
 const REFUSE_QUERY: [u8; 13] = [0x49, 0x83, 0xf8, 0xff, 0x75, 7, 0x48, 0xc7, 0xc0, 0xea, 0xff, 0xff, 0xff];
 
-/// It keeps a state in the program's memory, whose form belongs to one kernel.
+/// This function is never forwarded, because it keeps kernel-specific state in the program's memory.
 const GETRANDOM: &str = "getrandom";
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
-//! What the vdso reads of its data without the kernel having a say: coarse clocks, the date in seconds, the resolution of
-//! clocks.
+//! Locates the `[vvar]` values that the vDSO returns with no fallback to the kernel: the coarse clocks, the time in
+//! seconds, and the clock resolution.
 //!
-//! A thread that a signal has interrupted there goes on in home's code at another node, where that data is zeros. For
-//! all other clocks zeros mean one that only the kernel can read. These it would take for the time. So home tells where
-//! its kernel keeps them, which no two kernels agree on, and the node writes its own answers there.
+//! A thread that a signal interrupted in the vDSO may resume in home's code on another node, where `[vvar]` is all
+//! zeros. For other clocks, zeros make the vDSO fall back to a system call, but these values would be returned as the
+//! time. Their offsets differ between kernels, so home sends them, and the guest writes its own values there.
 
 use std::io;
 
@@ -14,16 +14,16 @@ use crate::sys::clock::{self, Answer};
 use crate::sys::procvm;
 use crate::travel::pages::PAGE_BYTES;
 
-/// A place in `[vvar]` with what a system call answers, too.
+/// The position of a value in `[vvar]` that a system call also returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Datum {
-    /// Index in [`QUESTIONS`].
+    /// Index in [`CLOCK_QUERIES`].
     question: u8,
-    /// Bytes from the start.
+    /// Byte offset in `[vvar]`.
     at: u16,
 }
 
-/// A system call and the clock that it is asked about; new ones go to the end.
+/// The system call and clock for each kind of value. The index is sent to peers, so only append to this list.
 const QUESTIONS: [(i64, libc::clockid_t); 3] = [
     (libc::SYS_clock_gettime, libc::CLOCK_REALTIME_COARSE),
     (libc::SYS_clock_gettime, libc::CLOCK_MONOTONIC_COARSE),
@@ -31,22 +31,23 @@ const QUESTIONS: [(i64, libc::clockid_t); 3] = [
 ];
 
 impl Datum {
-    /// The system call that knows it, and the clock; `None` of a kind that only a later version knows.
+    /// Returns the system call and clock that yield this value, or `None` if only a later version knows the kind.
     pub(crate) fn question(self) -> Option<(i64, libc::clockid_t)> {
         QUESTIONS.get(usize::from(self.question)).copied()
     }
 
-    /// Where it is, unless it would not be in the first page of `[vvar]`.
+    /// Returns the offset, or `None` if the value does not fit in the first page of `[vvar]`.
     pub(super) fn place(self) -> Option<u64> {
         let fits = usize::from(self.at) + size_of::<Answer>() <= PAGE_BYTES;
         fits.then_some(u64::from(self.at))
     }
 }
 
-/// Of this machine's kernel; nothing if it has no such data, or hides it from a time namespace.
+/// Returns the fields of this machine's kernel. The list is empty if it has no such data or hides it from a time
+/// namespace.
 pub(super) fn own() -> Vec<Datum> {
     read_own().unwrap_or_else(|error| {
-        tracing::debug!("the data of the vdso cannot be read: {error}");
+        tracing::debug!("cannot read the vDSO data page: {error}");
         Vec::new()
     })
 }
@@ -61,20 +62,20 @@ fn read_own() -> io::Result<Vec<Datum>> {
     loop {
         let before = ask()?;
         procvm::read_own(map.start, &mut page)?;
-        // Between two ticks of the kernel's all answers are the same.
+        // Equal readings mean that no kernel tick came in between, so the page matches them.
         if ask()? == before {
             return Ok(find(&page, &before));
         }
     }
 }
 
-/// Where these answers stand in a page.
+/// Finds the positions of these clock readings in `page`.
 fn find(page: &[u8], answers: &[Answer]) -> Vec<Datum> {
     let words: Vec<u64> =
         page.chunks_exact(8).filter_map(|word| Some(u64::from_le_bytes(word.try_into().ok()?))).collect();
     let mut found = Vec::new();
     for (question, answer) in (0..).zip(answers) {
-        // `time` reads the seconds alone; behind them stands something else then.
+        // `time` reads only the seconds, which may be followed by unrelated data.
         let length =
             if QUESTIONS[usize::from(question)].1 == libc::CLOCK_REALTIME_COARSE { 1 } else { answer.len() };
         let places =
@@ -85,10 +86,10 @@ fn find(page: &[u8], answers: &[Answer]) -> Vec<Datum> {
     found
 }
 
-/// As `/proc/PID/maps` calls it.
+/// Name of the mapping in `/proc/PID/maps`.
 pub(super) const NAME: &str = "[vvar]";
 
-/// Several times what kernels have.
+/// Maximum number of fields, several times what any kernel has.
 pub(super) const DATA_MAX: usize = 32;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The vdso as a file: a shared object of the kernel's, mapped whole into every program. It has no section headers, so
-//! its functions are found as the dynamic linker finds them.
+//! Parses the vDSO, a shared object that the kernel maps into every process. It has no section headers, so its
+//! functions are found through the dynamic segment, as the dynamic linker does.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,7 +15,7 @@ use super::data::{self, DATA_MAX, Datum};
 use crate::numbers::word;
 use crate::procfs;
 
-/// The bytes of a vdso, or none of a kernel without one, and where some of its data is.
+/// The bytes of a vDSO (empty if the kernel has none), and the positions of some of its data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     code: Vec<u8>,
@@ -23,33 +23,33 @@ pub struct Image {
 }
 
 impl Image {
-    /// This machine's, which is the same in all of its programs.
+    /// Returns this machine's vDSO, which is the same in all of its processes.
     #[must_use]
     pub fn own() -> &'static Image {
         static OWN: LazyLock<Image> = LazyLock::new(|| read_own().unwrap_or_default());
         &OWN
     }
 
-    /// As another machine tells it; `None` for more than a vdso can be.
+    /// Creates an image from data sent by a peer. Returns `None` if it is too large for a vDSO.
     #[must_use]
     pub fn told(code: Vec<u8>, data: Vec<Datum>) -> Option<Image> {
         (code.len() <= BYTES_MAX && data.len() <= DATA_MAX).then_some(Image { code, data })
     }
 
-    /// All of its code.
+    /// Returns the bytes of the vDSO.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.code
     }
 
-    /// What it reads without asking the kernel.
+    /// Returns the `[vvar]` fields that the vDSO reads with no fallback to the kernel.
     #[must_use]
     pub fn data(&self) -> &[Datum] {
         &self.data
     }
 
-    /// Whether both are of the same build of the same kernel. Their bytes may differ all the same: a kernel adapts its
-    /// code to the processor when it starts.
+    /// Returns whether both images come from the same kernel build. Their bytes may still differ, because a kernel
+    /// patches its code for the CPU at boot.
     #[must_use]
     pub fn is_same_build(&self, other: &Image) -> bool {
         match (self.build_id(), other.build_id()) {
@@ -71,7 +71,7 @@ impl Image {
         None
     }
 
-    /// Its functions by name, without the prefix that some names have, and where their code is.
+    /// Returns the byte range of each function by name, with any `__vdso_` prefix removed.
     #[must_use]
     pub(super) fn functions(&self) -> BTreeMap<&str, Range<usize>> {
         self.read_functions().unwrap_or_default()
@@ -85,7 +85,7 @@ impl Image {
         };
         let (symbols, names) = (dynamic(DT_SYMTAB)?, dynamic(DT_STRTAB)?);
         let mut functions = BTreeMap::new();
-        // Linkers put the names right behind the symbols, whose number stands nowhere.
+        // The symbol count is not stored, but linkers put the string table directly after the symbol table.
         for symbol in self.code.get(symbols..names)?.chunks_exact(SYMBOL_BYTES) {
             let (start, length) = (usize::try_from(word(symbol, 8)?).ok()?, word(symbol, 16)?);
             let end = start.checked_add(usize::try_from(length).ok()?)?;
@@ -120,15 +120,15 @@ fn read_own() -> io::Result<Image> {
     Ok(Image { code, data: data::own() })
 }
 
-/// A number of four bytes.
+/// Reads a little-endian 32-bit number at offset `at`.
 fn size(bytes: &[u8], at: usize) -> Option<usize> {
     usize::try_from(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?)).ok()
 }
 
-/// Ten times what kernels have.
+/// Maximum size of a vDSO, about ten times that of real ones.
 const BYTES_MAX: usize = 64 * 1024;
 
-// elf(5).
+// Constants from elf(5).
 const PROGRAM_HEADER_BYTES: usize = 56;
 const SYMBOL_BYTES: usize = 24;
 const NOTE_HEADER: usize = 12;

@@ -1,20 +1,20 @@
-//! Where threads must not be stopped for a move: inside of the kernel's own code in the program, the vdso.
+//! Keeps threads from being migrated while they execute vDSO code.
 //!
-//! A clock is read there from a page whose place depends on the machine: in a time namespace, where bodies live, the
-//! page that was at its place has the namespace's offsets, and the time is one page further. A thread that has looked
-//! for the page in a time namespace and goes on without one reads where nothing is, and dies of SIGBUS (measured: a
-//! program that only reads clocks does so on nearly every return); one that has read the time here and adds the offset
-//! there leaps by the distance of two machines' clocks. So such a thread of a body is let go on step by step until it
-//! is out, which takes less than a microsecond of its own time.
+//! The vDSO reads clocks from a page whose position depends on the environment. In a time namespace, where bodies run,
+//! the usual page holds the namespace's offsets and the time is one page further. A thread that locates the page inside
+//! a time namespace and resumes outside one reads an unmapped page and dies of SIGBUS. A thread that reads the time on
+//! one node and adds the offset on another sees the clock jump by the difference between the two machines. A body's
+//! thread is therefore single-stepped until it has left the vDSO, which takes less than a microsecond of its CPU time.
 //!
-//! The other way, from a machine's own clocks into a time namespace, is safe but for two instructions of `time`: the
-//! kernel marks the namespace's page as being written, so that the vdso looks again. So a signal frame inside of the
-//! vdso, which nothing can step out of, is kept from bodies only; and at home a thread is only stopped anew until it is
-//! met elsewhere. It is not stepped there: the trap flag outlives the tracer, and a program whose warden is killed behind
-//! a step dies of SIGTRAP (measured).
+//! The opposite direction, into a time namespace, is safe except for two instructions of `time`: the kernel marks the
+//! namespace's page as being updated, so the vDSO retries. A signal frame that points into the vDSO cannot be stepped
+//! out of, so it is prevented only in bodies. At home, a thread is resumed and stopped again until it is outside the
+//! vDSO. It is not single-stepped there, because the trap flag outlives the tracer: if the warden were killed after a
+//! step, the program would die of SIGTRAP.
 //!
-//! At a node with another kernel the program's vdso leads on to that node's, see [`bridge`]. Neither its code nor the
-//! result of a call that was made in it means anything at the next node, so a body always leaves both first.
+//! On a node with a different kernel, the program's vDSO forwards to that node's, see [`bridge`]. Neither that code nor
+//! the result of a system call made in it is meaningful on the next node, so a body always leaves both vDSOs before it
+//! migrates.
 
 mod bridge;
 mod data;
@@ -36,26 +36,26 @@ pub use data::Datum;
 pub use image::Image;
 pub(crate) use place::{Site, place};
 
-/// Where a process has code of a kernel's vdso.
+/// The locations of vDSO code in a process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vdso {
-    /// Where the program knows it.
+    /// The address range at which the program expects the vDSO.
     known: Range<u64>,
-    /// This kernel's, if that is another one than home's.
+    /// The address range of this kernel's vDSO, if it differs from home's.
     leads_to: Option<Range<u64>>,
-    /// Where a thread comes out of that.
+    /// The address in the bridge to which this kernel's vDSO returns.
     way_out: Option<u64>,
-    /// What stands at home where functions begin otherwise here.
+    /// Home's original bytes of each patched function entry point, by address.
     replaced: Vec<(u64, Vec<u8>)>,
-    /// What home's code reads of its data, and where.
+    /// The `[vvar]` fields that home's code reads, by address.
     data: Vec<(u64, Datum)>,
 }
 
 impl Vdso {
-    /// Of a running program, from its auxiliary vector: reading its mappings takes a hundred times as long.
+    /// Locates the vDSO of a running process from its auxiliary vector, which is much faster than reading its mappings.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the process has exited.
     pub fn of(pid: u32) -> io::Result<Vdso> {
         let vector = fs::read(format!("/proc/{pid}/auxv"))?;
         let words =
@@ -65,14 +65,14 @@ impl Vdso {
         Ok(Vdso::at(entry.map_or(0, |entry| entry[1])))
     }
 
-    /// Of a program with these mappings of this machine's kernel.
+    /// Locates the vDSO among the special mappings of a process that uses this machine's kernel.
     #[must_use]
     pub fn among(special: &[SpecialVma]) -> Vdso {
         Vdso::at(special.iter().find(|vma| vma.name == NAME).map_or(0, |vma| vma.start))
     }
 
-    /// Of a body whose home has another kernel, and whose program knows home's vdso at `start` and its data at `data`.
-    /// `own` is where this kernel's is; empty: there is none.
+    /// Describes a body whose home runs a different kernel. The program expects home's vDSO at `start` and its data at
+    /// `data`. `own` is the range of this kernel's vDSO, or empty if it has none.
     fn bridged((start, data): (u64, u64), home: &Image, bridge: Bridge, own: Range<u64>) -> Vdso {
         let at = |place: usize| start + place as u64;
         let replaced =
@@ -93,15 +93,15 @@ impl Vdso {
         Vdso { known: start..start + length as u64, ..Vdso::default() }
     }
 
-    /// Where a `syscall` instruction stands in it.
+    /// Returns the address of a `syscall` instruction in the vDSO.
     #[must_use]
     pub fn syscall(&self) -> Option<u64> {
         let at = Image::own().bytes().windows(SYSCALL.len()).position(|bytes| bytes == SYSCALL)?;
         (!self.known.is_empty()).then_some(self.known.start + at as u64)
     }
 
-    /// Whether a thread with these registers is in the middle of it. One that makes a system call there is not: what
-    /// it goes on with is the call's result.
+    /// Returns whether a thread with these registers is executing vDSO code. Without a bridge, a thread in a system
+    /// call does not count, because it only returns the call's result.
     #[must_use]
     pub fn holds(&self, registers: &Registers) -> bool {
         let rip = registers.rip;
@@ -116,17 +116,18 @@ impl Vdso {
         !Image::own().bytes()[at..].starts_with(&SYSCALL)
     }
 
-    /// Where a thread with these registers will be when it has done with this kernel's code, if that is sure.
+    /// Returns the address at which a thread with these registers will leave this kernel's vDSO, if that is certain.
     #[must_use]
     pub fn way_out(&self, registers: &Registers) -> Option<u64> {
         let is_there = self.leads_to.as_ref().is_some_and(|own| own.contains(&registers.rip));
         self.way_out.filter(|_| is_there)
     }
 
-    /// Gives home's code back to functions in whose first instructions a thread was interrupted: it goes on there.
+    /// Restores home's original code in each function whose patched entry contains an interrupted thread, so that the
+    /// thread can resume there.
     ///
     /// # Errors
-    /// When the process is gone.
+    /// Fails if the process has exited.
     pub(crate) fn spare(&self, memory: &File, interrupted: &[u64]) -> io::Result<()> {
         for (start, content) in &self.replaced {
             let inside = start + 1..start + content.len() as u64;
@@ -137,30 +138,30 @@ impl Vdso {
         Ok(())
     }
 
-    /// What code reads that was interrupted in home's functions, if any was.
+    /// Returns the `[vvar]` fields that need valid values because a thread was interrupted in home's vDSO code.
     pub(crate) fn data_of(&self, interrupted: &[u64]) -> &[(u64, Datum)] {
         let is_read = self.leads_to.is_some() && interrupted.iter().any(|rip| self.known.contains(rip));
         if is_read { &self.data } else { &[] }
     }
 
-    /// Whether a thread that does not get out of it may be taken where it is.
+    /// Returns whether a thread that fails to leave the vDSO may be migrated anyway, which is true without a bridge.
     #[must_use]
     pub fn is_the_same_everywhere(&self) -> bool {
         self.leads_to.is_none()
     }
 }
 
-/// What stands in the last page of it, in a program that homing has not touched.
+/// Returns the content of the vDSO's last page in a process that homing has not modified.
 ///
 /// # Errors
-/// When this process cannot read its own.
+/// Fails if this process cannot read its own vDSO.
 pub(crate) fn last_page() -> io::Result<&'static [u8]> {
     let code = Image::own().bytes();
     let start = code.len().checked_sub(PAGE_BYTES);
-    start.map(|start| &code[start..]).ok_or_else(|| io::Error::other("the vdso cannot be read"))
+    start.map(|start| &code[start..]).ok_or_else(|| io::Error::other("cannot read the vDSO"))
 }
 
-/// As `/proc/PID/maps` calls it.
+/// Name of the mapping in `/proc/PID/maps`.
 pub(crate) const NAME: &str = "[vdso]";
 
 #[cfg(test)]
@@ -178,7 +179,7 @@ mod tests {
         let standing = |rip, orig_rax| own.holds(&Registers { rip, orig_rax, ..Registers::default() });
         assert!(standing(start, NO_CALL));
         assert!(standing(own.known.end - 1, NO_CALL));
-        assert!(own.known.end - start < Image::own().bytes().len() as u64, "there is room behind the code");
+        assert!(own.known.end - start < Image::own().bytes().len() as u64, "the vDSO should have padding after its code");
         assert!(!standing(start - 1, NO_CALL));
         assert!(!standing(own.known.end, NO_CALL));
         assert!(!standing(start + call, NO_CALL));
@@ -228,7 +229,7 @@ mod tests {
             memory.read_exact_at(&mut found, 0x1000 + range.start as u64).unwrap();
             found == home.bytes()[range.start..range.start + 15]
         };
-        // Whoever is about to begin needs nothing.
+        // A thread at the very first instruction can use the patched code.
         bridged.spare(&memory, &[0x1000 + clock.start as u64, 0x1000 + time.start as u64 + 3]).unwrap();
         assert!(!starts(clock) && starts(time));
     }

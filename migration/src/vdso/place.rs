@@ -1,4 +1,4 @@
-//! Putting the kernel's mappings of a new process where its program expects them.
+//! Moves the kernel's special mappings in a new process to the addresses that the program expects.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -13,20 +13,21 @@ use crate::process::remote::{Remote, moving};
 use crate::procfs::{self, MapLine};
 use crate::travel::image::SpecialVma;
 
-/// A process that is being built, and where there is room in it for what belongs to this node alone.
+/// A process that is being built, with its region for node-local mappings.
 pub(crate) struct Site<'a> {
-    /// Its pid as the warden sees it.
+    /// PID in the warden's PID namespace.
     pub(crate) outer: u32,
-    /// `/proc/OUTER/mem`.
+    /// The open `/proc/PID/mem` of the process.
     pub(crate) memory: &'a File,
     pub(crate) foothold: Foothold,
 }
 
-/// Moves this kernel's mappings to where home's are, if both are of one build; else they lie in the foothold, and the
-/// program finds a bridge to them. `home` is nothing if home does not tell its vdso: then the sizes must do.
+/// Moves this kernel's special mappings to home's addresses if both kernels are the same build. Otherwise moves them
+/// into the reserved region and installs a bridge to them. `home` is `None` if home did not send its vDSO; then only
+/// the sizes are compared.
 ///
 /// # Errors
-/// When the process dies, or home has another kernel and does not tell its vdso.
+/// Fails if the process dies, or if home runs a different kernel and did not send its vDSO.
 pub(crate) fn place(
     remote: &mut Remote<'_>,
     site: &Site<'_>,
@@ -59,13 +60,13 @@ pub(crate) fn place(
     }
     let bridge = Bridge::new(home, Image::own(), own.start);
     site.memory.write_all_at(&bridge.code, known.start)?;
-    // Without such a mapping nothing reads there.
+    // Without a `[vvar]` mapping the data address is never used.
     let data = special.iter().find(|vma| vma.name == DATA_NAME);
     Ok(Vdso::bridged((known.start, data.map_or(0, |vma| vma.start)), home, bridge, own))
 }
 
-/// Moves this kernel's mappings into the foothold, as they lie to each other: the vdso looks for its data there.
-/// Returns where its code is.
+/// Moves this kernel's special mappings into the reserved region and returns the range of the vDSO. Their relative
+/// positions are kept, because the vDSO addresses its data relative to its code.
 fn set_aside(
     remote: &mut Remote<'_>,
     foothold: Foothold,
@@ -78,7 +79,7 @@ fn set_aside(
     Ok(code.map_or(0..0, |map| place(map)..place(map) + (map.end - map.start)))
 }
 
-/// By way of a free place, since old and new places may overlap.
+/// Moves mappings via a temporary free range, because the old and new addresses may overlap.
 fn move_all(remote: &mut Remote<'_>, moves: Vec<(&MapLine, u64)>) -> Result<(), BuildError> {
     if moves.iter().all(|(map, to)| map.start == *to) {
         return Ok(());
@@ -87,15 +88,15 @@ fn move_all(remote: &mut Remote<'_>, moves: Vec<(&MapLine, u64)>) -> Result<(), 
     let mut waiting = Vec::new();
     for (map, to) in moves {
         let bytes = map.end - map.start;
-        remote.must("moving the vdso", libc::SYS_mremap, moving(map.start, bytes, parked))?;
+        remote.must("moving the vDSO to a temporary address", libc::SYS_mremap, moving(map.start, bytes, parked))?;
         waiting.push((parked, bytes, to));
         parked += bytes;
     }
     for (from, bytes, to) in waiting {
-        remote.must("placing the vdso", libc::SYS_mremap, moving(from, bytes, to))?;
+        remote.must("moving the vDSO to its final address", libc::SYS_mremap, moving(from, bytes, to))?;
     }
     Ok(())
 }
 
-/// At an address of the kernel's, where nothing can be moved.
+/// The `[vsyscall]` page is at a kernel address and cannot be moved.
 const VSYSCALL: &str = "[vsyscall]";

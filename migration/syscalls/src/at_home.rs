@@ -1,88 +1,89 @@
-//! What home must know of a call to execute it for a program that is away: the columns of the table between the arrow
-//! and the arguments.
+//! The properties that home needs to execute a forwarded system call. They are the table columns between `=>` and the
+//! arguments.
 
 use super::table::row;
 
-/// One word from each column.
+/// The properties of one forwarded system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AtHome {
-    /// How far it reaches.
+    /// Resources that the call can affect, for confinement.
     pub reach: Reach,
-    /// Whether it may wait.
+    /// Whether the call can block.
     pub wait: Wait,
-    /// Whether it may be made twice.
+    /// Whether the call is safe to repeat.
     pub repeat: Repeat,
-    /// What happens if it moves more bytes than a slot holds.
+    /// How the call is split if its data does not fit in a slot (the thread's call buffer at home).
     pub pieces: Pieces,
 }
 
-/// What a call can touch beside the program itself: for programs that may do less at home.
+/// The resources outside the program that a call can affect. It determines whether a confined program may make the
+/// call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// What the program has open, and nothing else.
+    /// Only the program's own state and its open descriptors.
     Open,
-    /// The other end of a socket that is open; or any address, if one is given in this argument, which is an address
-    /// or has messages with one each.
+    /// The peer of an open socket, or any address if this argument supplies one, either directly or in message headers.
     Peer(usize),
-    /// Whoever can be reached by a new socket; programs know what it means if `EACCES` says that they may have none.
+    /// Anything that a new socket can reach. It is denied with `EACCES`, which programs handle as "no network access".
     Network,
-    /// The process or thread of this number, which gets a signal.
+    /// Sends a signal to the process or thread whose ID is in this argument.
     Signal(usize),
-    /// The process of this number; 0 is the program itself.
+    /// The process whose PID is in this argument; 0 means the program itself.
     Process(usize),
-    /// As the row of its command says.
+    /// Determined by the command's row in its command table.
     PerCommand,
-    /// As the row of the socket's option says.
+    /// Determined by the socket option's row in the option table.
     PerOption,
-    /// It looks at what its path names.
+    /// Reads the metadata of the file at its path.
     Look(Last),
-    /// It opens what its path names.
+    /// Opens the file at its path.
     File(Flags),
-    /// It changes what its path names.
+    /// Creates, modifies or removes the file at its path.
     Change(Last),
-    /// It gives what its first path names the name of its second one.
+    /// Renames its first path to its second path.
     Rename,
     /// Anything that the user may do.
     ///
-    /// Links are here because a path is judged by where it leads: nobody may turn it afterwards.
+    /// Calls that create links belong here: a path is checked by what it resolves to, so the program must not be able
+    /// to redirect it afterwards.
     World,
 }
 
-/// What becomes of a link that a path ends with.
+/// How a symbolic link in the last path component is treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Last {
-    /// What it leads to is meant.
+    /// The link is followed.
     Followed,
-    /// The link itself is meant.
+    /// The call operates on the link itself.
     Itself,
-    /// As `AT_SYMLINK_NOFOLLOW` in this argument says.
+    /// The link is followed unless this argument contains `AT_SYMLINK_NOFOLLOW`.
     By(usize),
 }
 
-/// For what a file is opened.
+/// Where a call that opens a file gets its open flags from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flags {
-    /// As this argument says (`O_*`).
+    /// The `O_*` flags are in this argument.
     As(usize),
-    /// To be made anew.
+    /// The flags of creat(2): create or truncate, for writing.
     Creat,
 }
 
-/// Whether a call may wait for somebody; and if so, how it ends when a signal's handler has run meanwhile (signal(7)).
+/// Whether a call can block and, if so, what happens when a signal handler interrupts it (signal(7)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// It never does.
+    /// The call never blocks.
     Never,
-    /// With `EINTR`, whatever the handler was set up with.
+    /// The call fails with `EINTR`, regardless of `SA_RESTART`.
     Fails(OnStop),
-    /// It is made again if the handler was set up with `SA_RESTART`.
+    /// The call is restarted if the handler was installed with `SA_RESTART`.
     Restarts(OnStop),
-    /// The same, but with a regular file it never waits.
+    /// Like `Restarts`, but the call never blocks on a regular file.
     ByFile(OnStop),
 }
 
 impl Wait {
-    /// What a stop does to it; none for a call that never waits.
+    /// Returns the effect of a stop on the blocked call, or `None` if the call never blocks.
     #[must_use]
     pub const fn on_stop(self) -> Option<OnStop> {
         match self {
@@ -92,62 +93,61 @@ impl Wait {
     }
 }
 
-/// What becomes of a call that waits if its thread is stopped and goes on, with no signal for the program.
+/// What happens to a blocked call when its thread is stopped and resumed without a signal being delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnStop {
-    /// The kernel goes on with it by itself.
+    /// The kernel restarts the call transparently.
     GoesOn,
-    /// It may return `EINTR`, and has done nothing then: measured for `epoll_wait`; signal(7) names the others, most of
-    /// them only for sockets with a timeout.
+    /// The call may fail with `EINTR` without having had any effect. This applies to `epoll_wait` and to the calls that
+    /// signal(7) lists, most of them only on sockets with a timeout.
     Leaks,
-    /// The same, or it ends early with what it has done so far: a write to a full pipe with half of its bytes.
+    /// Like `Eintr`, but the call may also return a partial result, such as a short write to a full pipe.
     Ends,
-    /// Nobody has looked, so it is not stopped without need.
+    /// The behavior has not been tested, so the call is stopped only when necessary.
     Untried,
 }
 
-/// Whether a program that was lost, and is begun again from an earlier image, may make the call a second time.
+/// Whether a program that was lost and is restarted from an earlier image may repeat the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repeat {
-    /// It looks, or waits, and leaves everything as it was.
+    /// The call only reads state or waits, and has no side effects.
     Again,
-    /// It may have changed anything outside of the program's own memory, or taken anything away from there. Whoever is
-    /// in doubt writes this.
+    /// The call may change or consume state outside the program's memory. Use this value when in doubt.
     Once,
 }
 
-/// How a call is made in pieces.
+/// How a call with too much data is split into several smaller calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pieces {
-    /// It is not: if it is too large, it fails.
+    /// The call cannot be split, and fails if it is too large.
     Whole,
-    /// As `read` is.
+    /// Split like `read`.
     Reads,
-    /// The same, from the file position in this argument.
+    /// Split like `pread`, with the file offset in this argument.
     ReadsAt(usize),
-    /// As `write` is.
+    /// Split like `write`.
     Writes,
-    /// The same, to the file position in this argument.
+    /// Split like `pwrite`, with the file offset in this argument.
     WritesAt(usize),
-    /// As `sendto` is: only a stream takes pieces.
+    /// Split like `sendto`: only on stream sockets.
     Sends,
-    /// As `recvfrom` is, and only with `MSG_WAITALL`.
+    /// Split like `recvfrom`: only with `MSG_WAITALL`.
     Receives,
 }
 
-/// What home must know of a number; none if it is never forwarded.
+/// Returns the properties of system call `nr`, or `None` if it is never forwarded.
 #[must_use]
 pub fn at_home(nr: u32) -> Option<AtHome> {
     row(nr)?.at_home
 }
 
-/// What a mere stop does to a call with this number that waits.
+/// Returns the effect of a stop on system call `nr` while it is blocked.
 #[must_use]
 pub fn on_stop(nr: u32) -> Option<OnStop> {
     at_home(nr)?.wait.on_stop()
 }
 
-/// Whether a mere freeze and thaw may make a call return `EINTR` to the program.
+/// Returns whether freezing and thawing a thread can make this call return `EINTR` to the program.
 #[must_use]
 pub fn leaks_interruption(nr: u64) -> bool {
     // The kernel ignores the upper half of the number.
@@ -155,7 +155,7 @@ pub fn leaks_interruption(nr: u64) -> bool {
     matches!(stop, Some(OnStop::Leaks | OnStop::Ends))
 }
 
-/// Whether a call that home executes must be counted among those that cannot be made twice.
+/// Returns whether a call that home executes has side effects, so that it must not be repeated.
 #[must_use]
 pub fn is_lasting(nr: i64) -> bool {
     let again = |nr| at_home(nr).is_some_and(|call| call.repeat == Repeat::Again);

@@ -1,34 +1,35 @@
-//! Calls that are served away from home, but for some of their uses: those need the program's own memory, processes or
-//! processor time at home, and bring it there.
+//! Argument combinations that make an otherwise supported call bring the program home, because the call then needs the
+//! program's own memory, processes or CPU time there.
 
 use super::commands::sockopt;
 
-/// One use: of the call with this number, if all of this holds for its arguments.
+/// A rule that matches system call `nr` if all conditions on its arguments hold.
 struct Use {
     nr: u32,
     when: &'static [When],
-    /// The argument, for messages.
+    /// Description of the argument, for messages.
     with: &'static str,
-    /// What a program gets that may not come home.
+    /// The errno for a program that is not allowed to come home.
     errno: i32,
 }
 
-/// What an argument is.
+/// A condition on the argument with the given index.
 enum When {
     Is(usize, u64),
     IsNot(usize, u64),
-    /// It has these bits, and none of the others.
+    /// The argument has all bits of the first mask and none of the second.
     Has(usize, u64, u64),
 }
 
 use When::{Has, Is, IsNot};
 
 static USES: [Use; 10] = [
-    // The kernel goes on reading the buffer behind the end of the call, unless it refuses that for flags of its own.
+    // With MSG_ZEROCOPY the kernel keeps reading the buffer after the call returns, unless it rejects the call because
+    // a kernel-internal flag is set.
     Use { nr: 44, when: &[Has(3, MSG_ZEROCOPY, OF_KERNEL)], with: "MSG_ZEROCOPY", errno: libc::ENOBUFS },
     Use { nr: 46, when: &[Has(2, MSG_ZEROCOPY, OF_KERNEL)], with: "MSG_ZEROCOPY", errno: libc::ENOBUFS },
     Use { nr: 307, when: &[Has(3, MSG_ZEROCOPY, OF_KERNEL)], with: "MSG_ZEROCOPY", errno: libc::ENOBUFS },
-    // Each node counts the processor time that was spent there.
+    // Each node counts only the CPU time that was used on it.
     Use { nr: 160, when: &[Is(0, RLIMIT_CPU)], with: "RLIMIT_CPU", errno: libc::EPERM },
     Use { nr: 302, when: &[Is(1, RLIMIT_CPU), IsNot(2, 0)], with: "RLIMIT_CPU", errno: libc::EPERM },
     Use {
@@ -40,11 +41,12 @@ static USES: [Use; 10] = [
     Use { nr: 222, when: &[Is(0, PROCESS_TIME)], with: "CLOCK_PROCESS_CPUTIME_ID", errno: libc::EINVAL },
     Use { nr: 222, when: &[Is(0, THREAD_TIME)], with: "CLOCK_THREAD_CPUTIME_ID", errno: libc::EINVAL },
     Use { nr: 230, when: &[Is(0, PROCESS_TIME)], with: "CLOCK_PROCESS_CPUTIME_ID", errno: libc::EINVAL },
-    // The policy of an address, or the node of its page.
+    // These flags query the policy of an address or the NUMA node of its page.
     Use { nr: 239, when: &[IsNot(4, 0)], with: "MPOL_F_* flags", errno: libc::ENOSYS },
 ];
 
-/// The errno for programs that may not come home, if this call is such a use.
+/// If the arguments require the program to be at home, returns the errno for a program that is not allowed to come
+/// home.
 #[must_use]
 pub fn errno(nr: u32, args: &[u64; 6]) -> Option<i32> {
     if nr == SETSOCKOPT && sockopt::has_pointers(args) {
@@ -53,7 +55,7 @@ pub fn errno(nr: u32, args: &[u64; 6]) -> Option<i32> {
     find(nr, args).map(|it| it.errno)
 }
 
-/// The argument that makes this call such a use, for messages.
+/// Returns a description of the argument that requires the program to be at home, for messages.
 #[must_use]
 pub fn argument(nr: u32, args: &[u64; 6]) -> Option<&'static str> {
     find(nr, args).map(|it| it.with)
@@ -70,13 +72,13 @@ fn find(nr: u32, args: &[u64; 6]) -> Option<&'static Use> {
 
 const SETSOCKOPT: u32 = 54;
 const MSG_ZEROCOPY: u64 = 0x400_0000;
-/// `MSG_CMSG_COMPAT`.
+/// A kernel-internal flag, which the kernel rejects from user space.
 const OF_KERNEL: u64 = 0x8000_0000;
 const ITIMER_REAL: u64 = libc::ITIMER_REAL as u64;
 const PROCESS_TIME: u64 = libc::CLOCK_PROCESS_CPUTIME_ID as u64;
 const THREAD_TIME: u64 = libc::CLOCK_THREAD_CPUTIME_ID as u64;
 const RLIMIT_CPU: u64 = libc::RLIMIT_CPU as u64;
-/// The kernel takes these numbers as `int`.
+/// Mask for arguments that the kernel reads as `int`.
 const LOW: u64 = 0xffff_ffff;
 
 #[cfg(test)]
@@ -97,10 +99,10 @@ mod tests {
 
     #[test]
     fn the_numbers_are_those_of_the_calls() {
-        let mut names: Vec<_> = USES.iter().map(|it| row(it.nr).expect("a row").name).collect();
+        let mut names: Vec<_> = USES.iter().map(|it| row(it.nr).expect("the call should be in the table").name).collect();
         names.dedup();
         let known = ["sendto", "sendmsg", "sendmmsg", "setrlimit", "prlimit64", "setitimer", "timer_create"];
         assert_eq!(names, [&known[..], &["clock_nanosleep", "get_mempolicy"]].concat());
-        assert_eq!(row(SETSOCKOPT).expect("a row").name, "setsockopt");
+        assert_eq!(row(SETSOCKOPT).expect("the call should be in the table").name, "setsockopt");
     }
 }

@@ -1,4 +1,4 @@
-//! The second tables: calls that are many calls, keyed by a command among their arguments.
+//! Secondary tables for multiplexed system calls such as `ioctl`, keyed by their command argument.
 
 use super::at_home::Reach;
 use super::table::can_be_forwarded;
@@ -10,22 +10,22 @@ mod ipc;
 mod prctl;
 pub mod sockopt;
 
-/// How one call looks up its command.
+/// The command table of one multiplexed system call.
 #[derive(Debug)]
 pub struct Commands {
-    /// The argument that holds the command.
+    /// Index of the argument that holds the command.
     pub key: usize,
-    /// The argument whose meaning depends on it.
+    /// Index of the argument whose meaning depends on the command.
     pub operand: usize,
-    /// A command without a row comes home, where the kernel may know it; this is what the kernel says of one that it does not
-    /// know, for programs that may not come.
+    /// The kernel's errno for an unknown command. A command that is not in the table brings the program home, where the
+    /// kernel may support it; a program that is not allowed to come home gets this errno.
     pub unknown: i32,
     table: &'static [Command],
     guess: fn(u32) -> Option<Arg>,
 }
 
 impl Commands {
-    /// The class of a command and what its operand is.
+    /// Returns the class of the command and the type of its operand.
     #[must_use]
     pub fn look_up(&self, args: &[u64; 6]) -> (Class, Arg) {
         if let Some(command) = self.row(args) {
@@ -35,13 +35,14 @@ impl Commands {
         guessed.map_or((Class::ComesHome(self.unknown), Arg::Val), |arg| (Class::Home, arg))
     }
 
-    /// How far a command reaches at home; one without a row may do anything.
+    /// Returns the resources that the command can affect. A command that is not in the table is assumed to affect
+    /// anything.
     #[must_use]
     pub fn reach(&self, args: &[u64; 6]) -> Reach {
         self.row(args).and_then(|command| command.reach).unwrap_or(Reach::World)
     }
 
-    /// The kernel's name of a command, or its number in words.
+    /// Returns the kernel's name of the command, or its number if it is not in the table.
     #[must_use]
     pub fn name(&self, args: &[u64; 6]) -> String {
         self.row(args)
@@ -55,7 +56,7 @@ impl Commands {
     }
 }
 
-/// The commands of a row, for a call that has them.
+/// Returns the command table of a system call, if it has one.
 #[must_use]
 pub fn of(row: &Row) -> Option<&'static Commands> {
     match row.class {
@@ -68,7 +69,8 @@ pub fn of(row: &Row) -> Option<&'static Commands> {
     }
 }
 
-/// Whether this is an `ioctl` of whose operand only its number tells. The guess serves programs that may not come home.
+/// Returns whether this is an `ioctl` whose operand can only be guessed from its command number. The guess is used for
+/// programs that are not allowed to come home.
 #[must_use]
 pub fn is_guessed(nr: u32, args: &[u64; 6]) -> bool {
     i64::from(nr) == libc::SYS_ioctl
@@ -76,7 +78,7 @@ pub fn is_guessed(nr: u32, args: &[u64; 6]) -> bool {
         && !ioctl::is_as_encoded(low(args[IOCTL.key]))
 }
 
-/// The name of this `ioctl` command; `None` for any other call, and for a command without a row.
+/// Returns the name of this `ioctl` command, or `None` for other calls and for commands that are not in the table.
 #[must_use]
 pub fn ioctl_name(nr: u32, args: &[u64; 6]) -> Option<&'static str> {
     (i64::from(nr) == libc::SYS_ioctl).then(|| IOCTL.row(args)).flatten().map(|command| command.name)
@@ -93,16 +95,17 @@ static SEMCTL: Commands =
 static MSGCTL: Commands =
     Commands { key: 1, operand: 2, unknown: libc::EINVAL, table: ipc::MSGCTL, guess: closed };
 
-/// Writes a table of commands as `code name class => reach, argument;`, without a reach for what is never forwarded.
+/// Defines a command table from rows `code name class => reach, argument;`. Commands that are never forwarded omit the
+/// reach.
 macro_rules! commands {
     ($table:ident: $($code:literal $name:ident $class:expr $(=> $reach:ident)?, $arg:expr;)*) => {
         pub(super) const $table: &[$crate::vocabulary::Command] = {
-            #[allow(unused_imports, reason = "not every table of commands uses every word")]
+            #[allow(unused_imports, reason = "not every command table uses every variant")]
             use $crate::{
                 at_home::Reach,
                 vocabulary::{Arg::*, Class::*, Len::*, Special::*},
             };
-            #[allow(unused_imports, reason = "not every table of commands refuses in every way")]
+            #[allow(unused_imports, reason = "not every command table uses every errno")]
             use libc::{EINVAL, ENOSYS, ENOTTY, EOPNOTSUPP, EPERM};
             &[$($crate::vocabulary::Command {
                 code: $code,
@@ -126,7 +129,7 @@ const fn check(table: &[Command]) {
         let Command { class, reach, .. } = table[at];
         assert!(
             can_be_forwarded(class) == reach.is_some(),
-            "a command that is forwarded has no reach, or the reverse"
+            "a command must have a reach if and only if it can be forwarded"
         );
         at += 1;
     }
@@ -140,23 +143,26 @@ const fn check(table: &[Command]) {
     }
 }
 
-/// The kernel takes commands as `unsigned int`.
-#[expect(clippy::cast_possible_truncation, reason = "the kernel looks at the low half only")]
+/// Truncates an argument to 32 bits, because the kernel takes commands as `unsigned int`.
+#[expect(clippy::cast_possible_truncation, reason = "the kernel uses only the low 32 bits")]
 fn low(arg: u64) -> u32 {
     arg as u32
 }
 
-/// No kernel will get another command of an interface as old as these.
+/// Guesses the operand for interfaces that will never get new commands: an unknown command is invalid, so its operand
+/// is unused.
 fn closed(_: u32) -> Option<Arg> {
     Some(Arg::Val)
 }
 
-/// New commands get the next numbers. Far from these there is none: home's kernel refuses it before it looks at the operand.
+/// Guesses the operand of an unknown `fcntl` command. New commands get the next free numbers, so one far from the known
+/// ranges is invalid, and home's kernel rejects it without reading the operand.
 fn of_no_file(code: u32) -> Option<Arg> {
     (!matches!(code, 0..64 | 1024..1088)).then_some(Arg::Val)
 }
 
-/// The same; some options spell a word.
+/// Guesses the operand of an unknown `prctl` option in the same way. The second range covers options that spell an
+/// ASCII word.
 fn of_no_process(code: u32) -> Option<Arg> {
     (!matches!(code, 0..256 | 0x1000_0000..0x8000_0000)).then_some(Arg::Val)
 }

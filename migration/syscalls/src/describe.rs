@@ -1,8 +1,9 @@
-//! Names a call that brings a program home, together with the argument that is the cause.
+//! Describes a system call that brings a program home, including the argument that causes it.
 
 use super::{beyond, commands, name, row};
 
-/// For example `ioctl with SIOCETHTOOL`. It is the name alone if no argument decides where the call runs.
+/// Returns a description such as `ioctl with SIOCETHTOOL`, or only the call's name if no argument determines where it
+/// runs.
 #[must_use]
 pub fn describe(nr: u32, args: &[u64; 6]) -> String {
     argument(nr, args).map_or_else(|| name(nr).to_owned(), |argument| format!("{} with {argument}", name(nr)))

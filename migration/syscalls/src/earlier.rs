@@ -1,8 +1,9 @@
-//! Calls that a home of an earlier version does not execute. For its programs they stay what they were to that version.
+//! Compatibility with homes that run an older version. Calls that such a home cannot execute are classified as in that
+//! version.
 
 use super::vocabulary::Class;
 
-/// What becomes of this call instead of being sent to such a home; `None` if that executes it.
+/// Returns the class to use instead of forwarding this call to an older home, or `None` if that home can execute it.
 #[must_use]
 pub fn class(nr: u32, args: &[u64; 6]) -> Option<Class> {
     match super::name(nr) {
@@ -13,7 +14,7 @@ pub fn class(nr: u32, args: &[u64; 6]) -> Option<Class> {
     }
 }
 
-/// The same for a home without the capability `more-ioctls`.
+/// Like [`class`], but for a home without the `more-ioctls` capability.
 #[must_use]
 pub fn ioctl_class(nr: u32, args: &[u64; 6]) -> Option<Class> {
     let name = super::commands::ioctl_name(nr, args)?;

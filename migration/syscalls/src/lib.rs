@@ -1,4 +1,4 @@
-//! What homing knows about system calls: the one table of them, and nothing that acts on it.
+//! The table of system calls that all of homing uses. This crate only describes calls and does not execute them.
 
 pub mod at_home;
 pub mod beyond;
@@ -12,7 +12,7 @@ pub mod vocabulary;
 pub use describe::describe;
 pub use table::row;
 
-/// The kernel's name of a number, `"unknown"` where the table has no row.
+/// Returns the name of system call `nr`, or `"unknown"` if it is not in the table.
 #[must_use]
 pub fn name(nr: u32) -> &'static str {
     row(nr).map_or("unknown", |row| row.name)

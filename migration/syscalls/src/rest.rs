@@ -1,32 +1,33 @@
-//! What is left of a call's time when it is interrupted, and who knows it.
+//! How the remaining timeout of an interrupted system call is preserved.
 //!
-//! | the time is | what is left of it |
+//! | kind of timeout | remaining time |
 //! |---|---|
-//! | a [`Arg::Timeout`] | the kernel writes it there |
-//! | that of a call which `resumes` | the kernel keeps it in the task that waited, in its *restart block*, and goes on by the call [`RESTART`]; the block does not leave the machine |
-//! | any other [`Arg::Millis`] | nobody keeps it: whoever makes the call again has to count |
+//! | an [`Arg::Timeout`] | the kernel writes it back to the argument |
+//! | that of a row marked `resumes` | the kernel stores it in the task's *restart block* and continues with the call [`RESTART`]; the block cannot migrate |
+//! | any other [`Arg::Millis`] | not stored: the code that restarts the call must compute it |
 
 use super::table::{calls, row};
 use super::vocabulary::{Arg, Len, Row};
 
-/// How a call is told from the others that have a restart block: from its first interruption on, all of them have the
-/// number [`RESTART`].
+/// How to identify a call that has a restart block. After their first interruption, all such calls have the number
+/// [`RESTART`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Block {
-    /// It sleeps in a kernel function with this in its name.
+    /// The thread sleeps in a kernel function (`wchan`) whose name contains this string.
     Within(&'static str),
-    /// It sleeps in any other function. Of two such calls one begins with a number, the other with a pointer.
+    /// The thread sleeps in any other function. The two such calls differ in whether their first argument is a number
+    /// or a pointer.
     Elsewhere,
-    /// As `Within`; and if these bits of this argument are 0 its time is relative, and it may end early at any time.
-    /// Programs make such a call where they compute, so nothing else helps when they move.
+    /// Like `InWchan`. In addition, if the given bits of the given argument are 0, the timeout is relative and the call
+    /// may return early at any time. Such a call runs on the guest, so returning early is the only option when the
+    /// program migrates.
     OrEnds(&'static str, usize, u64),
 }
 
 /// The number of `restart_syscall`.
 pub const RESTART: u64 = libc::SYS_restart_syscall.cast_unsigned();
 
-/// The call that a thread goes on with by [`RESTART`], from the kernel function in which it sleeps (its `wchan`) and its
-/// first argument.
+/// Identifies the original call of a thread in [`RESTART`], from its `wchan` and its first argument.
 #[must_use]
 pub fn continued(place: &str, first: u64) -> Option<u64> {
     if place.is_empty() || place == "0" {
@@ -41,19 +42,20 @@ pub fn continued(place: &str, first: u64) -> Option<u64> {
     calls().find(is_there).or_else(elsewhere).map(|row| row.nr.into())
 }
 
-/// Whether the restart block of a call is in its thread at home.
+/// Returns whether the call has a restart block and runs at home, so that the block is in the shadow thread.
 #[must_use]
 pub fn is_at_home(nr: u64) -> bool {
     resumed_at_home(nr).is_some()
 }
 
-/// Whether the kernel needs the program's memory to go on with a call by its block: what it waits for stands there.
+/// Returns whether resuming the call from its restart block needs the program's memory, as `poll` needs its descriptor
+/// array.
 #[must_use]
 pub fn needs_memory(nr: u64) -> bool {
     resumed_at_home(nr).is_some_and(|row| row.args.iter().any(|arg| matches!(arg, Arg::InOut(_))))
 }
 
-/// Whether the block of a call has a pointer to the program's memory, as far as is known.
+/// Returns whether the call's restart block may point into the program's memory.
 #[must_use]
 pub fn has_pointer(nr: u64, args: &[u64; 6]) -> bool {
     let is_pointer = |(arg, value): (&Arg, &u64)| match arg {
@@ -64,40 +66,41 @@ pub fn has_pointer(nr: u64, args: &[u64; 6]) -> bool {
     resumed_at_home(nr).is_none_or(|row| row.args.iter().zip(args).any(is_pointer))
 }
 
-/// Whether a call that was interrupted may as well end: its program is used to that, and waits again.
+/// Returns whether an interrupted call may simply return, because programs expect spurious wakeups from it and wait
+/// again.
 #[must_use]
 pub fn may_end(nr: u64, args: &[u64; 6]) -> bool {
     matches!(find(nr).and_then(|row| row.block), Some(Block::OrEnds(_, arg, bits)) if args[arg] & bits == 0)
 }
 
-/// How many milliseconds a call may wait at most; none if it may wait for ever, or says it in another way.
+/// Returns the call's timeout in milliseconds, or `None` if it is infinite or specified in another form.
 #[must_use]
 pub fn limit_ms(nr: u64, args: &[u64; 6]) -> Option<u64> {
     let low = args[millis(find(nr)?)?] & u64::from(u32::MAX);
-    // A negative `int` means for ever.
+    // A negative `int` means no timeout.
     (low <= i32::MAX as u64).then_some(low)
 }
 
-/// The argument with the milliseconds of a call, if nobody keeps what is left of them.
+/// Returns the index of the millisecond timeout argument of a call whose remaining time the kernel does not keep.
 #[must_use]
 pub fn uncounted(nr: u64) -> Option<usize> {
     find(nr).filter(|row| row.block.is_none()).and_then(millis)
 }
 
-/// Where a call has a relative timeout that starts again if the call is made again.
+/// The location of a relative timeout that starts over if the call is restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timeout {
-    /// A number of milliseconds; the call then returns 0.
+    /// A number of milliseconds. On expiry the call returns 0.
     Millis(u64),
-    /// The `struct timespec` at this address; the call then has this raw result.
+    /// The address of a `struct timespec`, and the raw result of the call on expiry.
     Timespec(u64, i64),
-    /// The descriptor may have one: `SO_RCVTIMEO` of a socket, or `VTIME` of a terminal.
+    /// A descriptor that may have a receive timeout: `SO_RCVTIMEO` of a socket, or `VTIME` of a terminal.
     Input(u64),
-    /// The descriptor may have one: `SO_SNDTIMEO` of a socket.
+    /// A descriptor that may have a send timeout: `SO_SNDTIMEO` of a socket.
     Output(u64),
 }
 
-/// The timeout of this call, unless the kernel writes back what is left of it or it names an instant.
+/// Returns the timeout of this call, unless it is absolute or the kernel writes back the remaining time.
 #[must_use]
 pub fn timeout(nr: u64, args: &[u64; 6]) -> Option<Timeout> {
     let timespec =
@@ -127,7 +130,7 @@ fn find(nr: u64) -> Option<&'static Row> {
     row(u32::try_from(nr).ok()?)
 }
 
-/// More than there are clocks, which are the numbers in question; less than the lowest address that can be mapped.
+/// Separates clock IDs from pointers: above every clock ID and below the lowest mappable address.
 const NUMBERS_END: u64 = 4096;
 
 #[cfg(test)]

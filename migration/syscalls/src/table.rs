@@ -1,9 +1,8 @@
-//! **The** table: every x86_64 system call, one row each.
+//! The system call table, with one row for every x86_64 system call.
 //!
-//! The filter, the marshalling, what home does with a call, the names in the dashboard and the coverage table all
-//! derive from it. A row that is
-//! missing, doubled, out of order or that names an argument it does not have stops the compilation, each with its
-//! own sentence.
+//! The seccomp filter, the marshalling, execution at home, the names in the dashboard and the coverage table are all
+//! derived from it. A row that is missing, duplicated or out of order, or that refers to a nonexistent argument, causes
+//! a compile error with a specific message.
 
 use super::at_home::{AtHome, OnStop, Reach};
 use super::vocabulary::{ARG_COUNT, Arg, Class, Len, Row, Special};
@@ -13,25 +12,25 @@ mod from_100;
 mod from_200;
 mod from_300;
 
-/// Numbers at and above this have no row: a newer libc gets `ENOSYS` and falls back by itself.
+/// Numbers from this one up have no row. A newer libc gets `ENOSYS` for them and uses its own fallback.
 pub const NR_END: u32 = 470;
 
-/// Numbers the kernel keeps free on x86_64: from the first one to the one before the second.
+/// The half-open range of numbers that the kernel leaves unassigned on x86_64.
 pub const NR_GAP: (u32, u32) = (337, 424);
 
-/// The row of a number; none in the gap and above the table.
+/// Returns the row of system call `nr`, or `None` if the number is in the gap or past the end of the table.
 #[must_use]
 pub const fn row(nr: u32) -> Option<&'static Row> {
     if nr < NR_END { INDEX[nr as usize] } else { None }
 }
 
-/// All rows in the order of their numbers.
+/// Returns all rows, sorted by number.
 pub fn calls() -> impl Iterator<Item = &'static Row> {
     INDEX.iter().copied().flatten()
 }
 
-/// Writes rows as `number name class => reach, wait, repeat, pieces, [arguments], resumes block;`, without what does not
-/// travel, and without a block where the kernel keeps none.
+/// Defines rows as `number name class => reach, wait, repeat, pieces, [arguments], resumes block;`. Calls that are not
+/// forwarded omit the part after `=>`, and calls without a restart block omit `resumes`.
 macro_rules! rows {
     ($(
         $nr:literal $name:ident
@@ -39,13 +38,13 @@ macro_rules! rows {
         $(, [$($arg:expr),*])? $(, resumes $block:expr)?;
     )*) => {
         pub(super) const ROWS: &[$crate::vocabulary::Row] = {
-            #[allow(unused_imports, reason = "not every block of rows uses every word")]
+            #[allow(unused_imports, reason = "not every part of the table uses every variant")]
             use $crate::{
                 at_home::{AtHome, Flags::*, Last::*, OnStop::*, Pieces::*, Reach::*, Repeat::*, Wait::*},
                 rest::Block::{self, *},
                 vocabulary::{Arg::*, Class::*, CloneFlags::*, Len::*, Special::*},
             };
-            #[allow(unused_imports, reason = "not every block of rows uses every number")]
+            #[allow(unused_imports, reason = "not every part of the table uses every constant")]
             use libc::{CLONE_VFORK, CLONE_VM, ENOSPC, ENOSYS, EPERM};
             &[$($crate::vocabulary::Row {
                 nr: $nr,
@@ -71,7 +70,7 @@ const PARTS: [&[Row]; 4] = [from_0::ROWS, from_100::ROWS, from_200::ROWS, from_3
 
 static INDEX: [Option<&'static Row>; NR_END as usize] = index(&PARTS);
 
-const _: () = assert!(INDEX_IS_FULL, "a number outside the gap has no row");
+const _: () = assert!(INDEX_IS_FULL, "a system call number outside NR_GAP has no row");
 
 const INDEX_IS_FULL: bool = {
     let index = index(&PARTS);
@@ -94,7 +93,7 @@ const fn index(parts: &[&'static [Row]]) -> [Option<&'static Row>; NR_END as usi
         while at < parts[part].len() {
             let row = &parts[part][at];
             check(row);
-            assert!(row.nr < NR_END, "a row lies above the end of the table");
+            assert!(row.nr < NR_END, "a row's number is not below NR_END");
             assert!(index[row.nr as usize].is_none(), "two rows have the same number");
             assert!(row.nr >= next, "rows are not sorted by number");
             index[row.nr as usize] = Some(row);
@@ -110,21 +109,21 @@ const fn check(row: &Row) {
     assert!(row.args.len() <= ARG_COUNT, "a row has more than six arguments");
     assert!(
         can_be_forwarded(row.class) == row.at_home.is_some(),
-        "a call that may be forwarded lacks the columns for home, or another one has them"
+        "a row must have the columns after `=>` if and only if the call can be forwarded"
     );
     match row.class {
-        Class::Local => assert!(row.args.is_empty(), "a local call has arguments, but nothing of it travels"),
+        Class::Local => assert!(row.args.is_empty(), "a local call must not list arguments, because it is never forwarded"),
         Class::ComesHome(errno) | Class::Refuse(errno) => {
             assert!(
                 row.args.is_empty(),
-                "a call that is not forwarded has arguments, but nothing of it travels"
+                "a call that is not forwarded must not list arguments"
             );
-            assert!(errno > 0, "an errno is written as a positive number");
+            assert!(errno > 0, "an errno in the table must be positive");
         }
         Class::Home | Class::Special(_) => {}
     }
     if let Some(AtHome { reach: Reach::Peer(i), .. }) = row.at_home {
-        assert!(i < row.args.len(), "a call that sends names an argument that it does not have");
+        assert!(i < row.args.len(), "`Peer` refers to an argument that the call does not have");
     }
     let mut at = 0;
     while at < row.args.len() {
@@ -134,11 +133,11 @@ const fn check(row: &Row) {
                 check_number(row, count);
             }
             Arg::ByCommand => {
-                assert!(matches!(row.class, Class::Special(_)), "only a special call has commands")
+                assert!(matches!(row.class, Class::Special(_)), "only a `Special` call may have a `ByCommand` argument")
             }
             Arg::Remaining | Arg::Millis => assert!(
                 goes_on(row) == row.block.is_some(),
-                "a call that goes on for the rest of its time lacks the block that holds it, or another one has one"
+                "a call with a timeout must have a restart block if and only if it resumes after a stop"
             ),
             Arg::Val
             | Arg::Fd
@@ -165,7 +164,7 @@ const fn goes_on(row: &Row) -> bool {
     }
 }
 
-/// Whether a call of this class, or a command of it, may reach the deputy.
+/// Returns whether a call or command of this class can be forwarded to the deputy.
 pub(super) const fn can_be_forwarded(class: Class) -> bool {
     match class {
         Class::Home => true,
@@ -213,18 +212,18 @@ const fn check_length(row: &Row, len: Len) {
             check_number(row, i);
         }
         Len::Deref(i) => {
-            assert!(i < row.args.len(), "a length names an argument that the call does not have");
+            assert!(i < row.args.len(), "a length refers to an argument that the call does not have");
             assert!(
                 matches!(row.args[i], Arg::InOut(Len::Bytes(4))),
-                "a value-result length must point to a cell of four bytes"
+                "a value-result length must refer to a 4-byte `InOut` argument"
             );
         }
     }
 }
 
 const fn check_number(row: &Row, i: usize) {
-    assert!(i < row.args.len(), "a length names an argument that the call does not have");
-    assert!(matches!(row.args[i], Arg::Val), "a length names an argument that is no number");
+    assert!(i < row.args.len(), "a length refers to an argument that the call does not have");
+    assert!(matches!(row.args[i], Arg::Val), "a length refers to an argument that is not a `Val`");
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The words of the table: where a call runs, and what its arguments point to.
+//! The types used in the system call table: where a call runs, and what its arguments point to.
 
 use super::at_home::{AtHome, Reach};
 use super::rest::Block;
@@ -6,38 +6,39 @@ use super::rest::Block;
 /// Where a call runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// Natively at the guest; the filter lets it through and it costs nothing.
+    /// Runs natively on the guest. The seccomp filter allows it, so there is no overhead.
     Local,
-    /// In the shadow thread at home; buffers are gathered, results scattered.
+    /// Runs in the shadow thread at home. Input buffers are copied there and output buffers are copied back.
     Home,
-    /// Neither rule fits: a handler of its own decides.
+    /// Needs a dedicated handler.
     Special(Special),
-    /// Only at home, and only by the program itself: its family comes home, and it makes the call again there. Whoever may
-    /// not come gets this (positive) errno, which is counted.
+    /// Must be made by the program itself at home: the family migrates home and the call is restarted there. A program
+    /// that is not allowed to come home gets this (positive) errno, and the refusal is counted.
     ComesHome(i32),
-    /// Nowhere: this (positive) errno is what a kernel says that has no such call, as today's have none, or that has nothing left
-    /// to give. Programs do without protection keys, and every Node asks for one when it starts.
+    /// Always fails with this (positive) errno, as on a kernel that lacks the call (obsolete calls) or has run out of
+    /// the resource. The latter is used for protection keys: programs work without them, and Node.js requests one at
+    /// every start.
     Refuse(i32),
 }
 
-/// The calls that have a handler of their own, by handler.
+/// The dedicated handlers for system calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Special {
-    /// Anonymous memory is local, file pages come from home: decided by the flags, in the filter.
+    /// Anonymous memory is mapped locally, and file pages come from home. The seccomp filter decides by the flags.
     Mmap,
-    /// Runs at the guest; the deputy unmaps the files in the range too.
+    /// Runs on the guest. The deputy also unmaps the files in the range.
     Munmap,
-    /// Runs at the guest, but the warden must know that pages changed their address.
+    /// Runs on the guest, but the warden must learn the new address of the pages.
     Mremap,
-    /// Makes a thread or a process on both sides (`clone`, `clone3`, `fork`, `vfork`).
+    /// Creates a thread or process both on the guest and at home (`clone`, `clone3`, `fork`, `vfork`).
     Clone(CloneFlags),
     /// Replaces the program; executed in the deputy (`execve`, `execveat`).
     Exec,
-    /// Ends one thread on both sides.
+    /// Terminates one thread both on the guest and at home.
     Exit,
-    /// Ends the process on both sides.
+    /// Terminates the process both on the guest and at home.
     ExitGroup,
-    /// Runs at the guest and is mirrored to the deputy, whose kernel must know default from caught.
+    /// Runs on the guest and is mirrored to the deputy, because home's kernel must know which signals have a handler.
     SigAction,
     /// Runs at the guest and is mirrored to the shadow thread, so that home's kernel picks the right thread.
     SigMask,
@@ -45,90 +46,93 @@ pub enum Special {
     SigReturn,
     /// Waits for a signal with a mask in force; the waiting happens at home (`rt_sigsuspend`, `pause`).
     SigSuspend,
-    /// By option: local, home, both or refused.
+    /// `prctl`: runs locally, at home or on both, or is refused, depending on the option.
     Prctl,
-    /// By command, at home.
+    /// `ioctl`: runs at home, as described by its command table.
     Ioctl,
-    /// By command, at home.
+    /// `fcntl`: runs at home, as described by its command table.
     Fcntl,
-    /// By command, at home.
+    /// `semctl`: runs at home, as described by its command table.
     SemControl,
-    /// By command, at home.
+    /// `msgctl`: runs at home, as described by its command table.
     MsgControl,
-    /// A relative sleep is at home, where its restart block survives a move; an absolute one is local.
+    /// A relative sleep runs at home, where its restart block survives a migration. An absolute sleep is local.
     Sleep,
-    /// Of the program itself at the guest, where it computes; of its children at home, where they are waited for.
+    /// `getrusage`: the program's own usage comes from the guest, where it runs; its children's from home, where they
+    /// are reaped.
     Usage,
-    /// At the guest; to a clock of processor time the warden adds what was spent at other nodes.
+    /// `clock_gettime`: runs on the guest. For CPU-time clocks the warden adds the time used on other nodes.
     Clock,
-    /// Copies between the memories of two processes: at the guest, if both are of the family.
+    /// `process_vm_readv` and `process_vm_writev`: run on the guest if both processes belong to the family.
     Exchange,
-    /// Keeps memory from being swapped out: at the guest, unless less of it may be locked there than at home.
+    /// The `mlock` calls: run on the guest, unless its limit on locked memory is lower than home's.
     Lock,
-    /// Sets the NUMA policy of a range: at the guest if it names no node, since node numbers are home's.
+    /// `mbind`: runs on the guest if it specifies no NUMA node, because NUMA node numbers refer to home.
     Policy,
     /// At the guest, except that requests about shadow stacks fail as on a kernel without them (`arch_prctl`).
     Arch,
-    /// Runs at the guest and at home, home's result counts: a setting of the thread that both kernels need.
+    /// Changes a thread setting that both kernels need. It runs on the guest and at home, and home's result is
+    /// returned.
     Mirror,
 }
 
-/// Where a call that makes a thread or a process has its `CLONE_*` flags.
+/// Where a call that creates a thread or process gets its `CLONE_*` flags from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloneFlags {
-    /// Nowhere: they are always these.
+    /// The call always uses these flags.
     Fixed(i32),
-    /// In its first argument, together with the signal of the child's end.
+    /// The flags are in the first argument, together with the child's exit signal.
     Argument,
-    /// At the beginning of a `struct clone_args`, to which its first argument points.
+    /// The flags are the first field of the `struct clone_args` that the first argument points to.
     Structure,
 }
 
-/// What one argument is.
+/// The type of a system call argument.
 ///
-/// A null pointer is handed on as null everywhere: home's kernel knows whether it means "absent" or `EFAULT`.
+/// Null pointers are always forwarded as null, and home's kernel decides whether that means "absent" or `EFAULT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arg {
     /// A number, or a pointer that the kernel only compares.
     Val,
-    /// A file descriptor; the numbers are home's.
+    /// A file descriptor in the deputy's table at home.
     Fd,
-    /// A NUL-terminated path; longer than `PATH_MAX` is `ENAMETOOLONG`.
+    /// A NUL-terminated path. One longer than `PATH_MAX` fails with `ENAMETOOLONG`.
     Path,
-    /// A NUL-terminated string that is no path; longer than `PATH_MAX` is `EINVAL`.
+    /// A NUL-terminated string other than a path. One longer than `PATH_MAX` fails with `EINVAL`.
     Text,
-    /// A string cut after so many bytes, as `PR_SET_NAME` does.
+    /// A string that is truncated to this many bytes, as by `PR_SET_NAME`.
     Cut(u32),
     /// A null-terminated array of pointers to strings (`argv`, `envp`).
     Strings,
     /// Bytes that the kernel reads.
     In(Len),
-    /// Bytes that the kernel writes wholly, or as far as the result or a length cell says, on success.
+    /// A buffer that the kernel fills on success, either completely or up to the length in the result or a length
+    /// argument.
     Out(Len),
-    /// Bytes that the kernel reads and may change, also those it may leave partly untouched.
+    /// A buffer that the kernel reads and may modify. Also used for outputs that the kernel may write only in part.
     InOut(Len),
-    /// As `InOut`, but the kernel may write also when the call fails.
+    /// Like `InOut`, but the kernel may write to the buffer even if the call fails.
     Always(Len),
-    /// An iovec array that the kernel reads from; the argument named counts its entries.
+    /// An iovec array that the kernel reads from. The given argument holds the number of entries.
     IovIn(usize),
-    /// An iovec array that the kernel writes to; the argument named counts its entries.
+    /// An iovec array that the kernel writes to. The given argument holds the number of entries.
     IovOut(usize),
     /// A `struct msghdr` to send.
     MsgIn,
     /// A `struct msghdr` to receive into.
     MsgOut,
-    /// An array of `struct mmsghdr` to send; the argument named counts its entries.
+    /// An array of `struct mmsghdr` to send. The given argument holds the number of entries.
     MsgsIn(usize),
-    /// An array of `struct mmsghdr` to receive into; the argument named counts its entries.
+    /// An array of `struct mmsghdr` to receive into. The given argument holds the number of entries.
     MsgsOut(usize),
-    /// A timeout of 16 bytes from which the kernel takes off the time waited, also when interrupted; it ignores a
-    /// fault when it writes.
+    /// A 16-byte timeout from which the kernel subtracts the time waited, even if the call is interrupted. The kernel
+    /// ignores a fault when writing it back.
     Timeout,
     /// The 16 bytes that receive the time left when a sleep was interrupted.
     Remaining,
-    /// A timeout that is a number: an `int` of milliseconds, negative to wait for ever.
+    /// A timeout in milliseconds, as an `int`. A negative value means no timeout.
     Millis,
-    /// The signal mask that is in force while the call lasts.
+    /// The signal mask that applies for the duration of the call.
     Mask,
     /// The sixth argument of `pselect6`: a pointer to (pointer to a signal set, its size).
     SigsetPair,
@@ -140,30 +144,32 @@ pub enum Arg {
     ByCommand,
 }
 
-/// How long a buffer is.
+/// How the length of a buffer is determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Len {
-    /// So many bytes.
+    /// A fixed number of bytes.
     Bytes(u32),
-    /// Argument `i` is a `size_t` that counts bytes; an output is filled as far as the result says.
+    /// Argument `i` is a `size_t` byte count. For an output, the result is the number of bytes written.
     Arg(usize),
-    /// Argument `i` is an `int` that counts items of so many bytes; an output is filled by the result, in items.
+    /// Argument `i` is an `int` count of items of the given size. For an output, the result is the number of items
+    /// written.
     Items(usize, u32),
-    /// Argument `i` is an `int` that counts bytes, of which the kernel may need only the first.
+    /// Argument `i` is an `int` byte count, but the kernel may read only a prefix of the buffer.
     UpTo(usize),
-    /// Argument `i` is an `unsigned int` that counts the bytes of a set of processors, of which there are no more than 8192.
+    /// Argument `i` is the `unsigned int` size in bytes of a CPU set, which covers at most 8192 CPUs.
     Processors(usize),
     /// Argument `i` is an `int` that counts bits, stored in 8-byte words (`fd_set`).
     Bits(usize),
-    /// Argument `i` points to a `u32`: before the call the room, after it the length of the value.
+    /// Argument `i` points to a `u32` that holds the buffer size before the call and the length of the value after it.
     Deref(usize),
-    /// A `long` and as many bytes as argument `i` says (`struct msgbuf`); the result does not count the `long`.
+    /// A `struct msgbuf`: a `long` followed by the number of bytes in argument `i`. The result does not count the
+    /// `long`.
     Mail(usize),
-    /// A `struct file_handle`: 8 bytes and as many as its own first `u32` says.
+    /// A `struct file_handle`: an 8-byte header followed by the number of bytes in its first `u32`.
     Handle,
     /// A `struct sched_attr`, whose first `u32` is its size.
     SchedAttr,
-    /// The number of a mount: 4 bytes, or 8 if argument `i` has `AT_HANDLE_MNT_ID_UNIQUE`.
+    /// A mount ID: 4 bytes, or 8 if argument `i` contains `AT_HANDLE_MNT_ID_UNIQUE`.
     MountId(usize),
     /// `BytesUnless(n, i, value)`: `n` bytes, none if argument `i` is `value` (`epoll_ctl` ignores the event of a
     /// deletion).
@@ -177,30 +183,30 @@ pub struct Row {
     pub nr: u32,
     /// The kernel's name, without prefix.
     pub name: &'static str,
-    /// Where it runs.
+    /// Where the call runs.
     pub class: Class,
-    /// What home must know to execute it; none if it is never forwarded.
+    /// Properties for execution at home; `None` if the call is never forwarded.
     pub at_home: Option<AtHome>,
-    /// What it is handed, in order; empty where nothing travels.
+    /// The argument types, in order; empty if the call is not forwarded.
     pub args: &'static [Arg],
-    /// What the kernel goes on by when it was interrupted, if it keeps the rest of its time.
+    /// How to identify the call's restart block, if the kernel keeps one for the remaining timeout.
     pub block: Option<Block>,
 }
 
-/// One command of a call that is many calls, such as `ioctl`.
+/// One command of a multiplexed system call such as `ioctl`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Command {
     /// The command's number.
     pub code: u32,
-    /// The kernel's name.
+    /// Name of the command in the kernel headers.
     pub name: &'static str,
-    /// Where it runs.
+    /// Where the command runs.
     pub class: Class,
-    /// How far it reaches at home; none if it is never forwarded.
+    /// Resources that the command can affect at home; `None` if it is never forwarded.
     pub reach: Option<Reach>,
-    /// What its operand is.
+    /// Type of the operand.
     pub arg: Arg,
 }
 
-/// Arguments of a system call on x86_64.
+/// Maximum number of system call arguments on x86_64.
 pub const ARG_COUNT: usize = 6;

@@ -1,7 +1,8 @@
-//! Tests in the main thread: whoever traces or makes namespaces must be the only thread, which the built-in harness is
-//! not.
+//! A test harness that runs tests on the main thread. Tracing and creating namespaces require a single-threaded
+//! process, which the built-in harness does not provide.
 
-/// Answers the two questions that test runners ask, then runs what is named, or all.
+/// Handles the `--list` and `--ignored` queries of test runners. Otherwise runs the named tests, or all if none is
+/// named.
 pub(crate) fn run(tests: &[(&str, fn())]) {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let has = |wanted: &str| arguments.iter().any(|argument| argument == wanted);

@@ -1,11 +1,12 @@
-//! What a body has of its guest node, as that node's kernel tells it.
+//! Checks through `/proc` that a body is isolated from its guest node.
 
 use std::fs;
 use std::path::PathBuf;
 
 use migration::procfs;
 
-/// Asserts that the process has nothing but a user of its own, and one capability among its own kind.
+/// Asserts that the process is fully sandboxed, with its own UID and only CAP_CHECKPOINT_RESTORE in its own user
+/// namespace.
 pub(crate) fn check(outer: u32, user: u32) {
     let task = outer.to_string();
     let status = |key: &str| {
@@ -27,21 +28,21 @@ pub(crate) fn check(outer: u32, user: u32) {
     ] {
         assert_eq!(status(key), expected, "{key}");
     }
-    let link = |pid: &str, name: &str| fs::read_link(format!("/proc/{pid}/ns/{name}")).expect("a namespace");
+    let link = |pid: &str, name: &str| fs::read_link(format!("/proc/{pid}/ns/{name}")).expect("cannot read the namespace link");
     for name in ["user", "pid", "net", "mnt", "ipc", "uts", "cgroup", "time"] {
         assert_ne!(link(&task, name), link("self", name), "{name}");
     }
     let names = |path: &str| {
-        let entries = fs::read_dir(format!("/proc/{task}/{path}")).expect("a directory").flatten();
+        let entries = fs::read_dir(format!("/proc/{task}/{path}")).expect("cannot list the /proc directory").flatten();
         entries.map(|entry| fs::read_link(entry.path()).unwrap_or_default()).collect::<Vec<_>>()
     };
-    // What its family shares, to write and to read.
+    // The only descriptors are those of the family's shared memory: one writable, one read-only.
     assert_eq!(names("fd"), ["/memfd:homing-shared (deleted)"; 2].map(PathBuf::from));
     assert_eq!(names("root").len(), 0);
-    let mounts = fs::read_to_string(format!("/proc/{task}/mountinfo")).expect("mounts");
+    let mounts = fs::read_to_string(format!("/proc/{task}/mountinfo")).expect("cannot read mountinfo");
     assert_eq!(mounts.lines().count(), 1, "{mounts}");
     assert!(mounts.contains(" ro,nosuid,nodev,noexec"), "{mounts}");
-    let limits = fs::read_to_string(format!("/proc/{task}/limits")).expect("limits");
+    let limits = fs::read_to_string(format!("/proc/{task}/limits")).expect("cannot read the resource limits");
     for (name, value) in
         [("core file size", 0), ("open files", 16), ("realtime priority", 0), ("file size", 0)]
     {
@@ -49,9 +50,9 @@ pub(crate) fn check(outer: u32, user: u32) {
         let both: Vec<_> = line.split_whitespace().filter_map(|word| word.parse::<u64>().ok()).collect();
         assert_eq!(both, [value; 2], "{line}");
     }
-    let oom = fs::read_to_string(format!("/proc/{task}/oom_score_adj")).expect("a score");
+    let oom = fs::read_to_string(format!("/proc/{task}/oom_score_adj")).expect("cannot read oom_score_adj");
     assert_eq!(oom.trim(), "500");
-    let interfaces = fs::read_to_string(format!("/proc/{task}/net/dev")).expect("interfaces");
+    let interfaces = fs::read_to_string(format!("/proc/{task}/net/dev")).expect("cannot read the network interfaces");
     assert_eq!(interfaces.lines().skip(2).filter(|line| !line.trim().starts_with("lo:")).count(), 0);
 }
 

@@ -1,14 +1,14 @@
-//! A driver without a log: for tests of what uses a [`Handle`].
+//! An in-memory driver without a Raft log, for tests of code that uses a [`Handle`].
 
 use std::sync::Arc;
 
 use super::handle::{Ends, Handle};
 use super::state::State;
 
-/// A state that only this process knows and that is lost with it. Must be called within a tokio runtime.
+/// Returns a handle to a state that exists only in this process. Must be called within a tokio runtime.
 #[must_use]
 pub fn alone(mut state: State) -> Handle {
-    // Who has seen no entry at all knows nothing yet.
+    // Advance the index, because a state with no applied entry counts as not yet known.
     state.skip_to(state.applied() + 1);
     let (handle, Ends { mut asks, state: told }) = Handle::new(state);
     tokio::spawn(async move {
@@ -16,7 +16,7 @@ pub fn alone(mut state: State) -> Handle {
             let mut state = State::clone(&told.borrow());
             let outcome = state.apply(state.applied() + 1, ask.proposal);
             told.send_replace(Arc::new(state));
-            // Whoever asked may have gone.
+            // The proposer may have stopped waiting.
             let _ = ask.reply.send(Ok(outcome));
         }
     });

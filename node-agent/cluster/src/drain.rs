@@ -1,48 +1,48 @@
-//! Which nodes are to be emptied: the intent, agreed, so that every node heeds it and no restart forgets it.
+//! The nodes that are being drained. This is replicated state, so every node respects it and it survives restarts.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
-/// The nodes that take no guests and no jobs, and give away what they hold.
+/// The draining nodes, which accept no guests or jobs and migrate their processes away.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drains(BTreeMap<NodeId, Drain>);
 
-/// Why and since when a node is drained.
+/// The start time and deadline of a node's drain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
-    /// When it was asked for, in seconds since 1970-01-01 UTC.
+    /// Time of the drain request, in seconds since the Unix epoch.
     pub since_unix_s: u64,
-    /// By when it should be empty, if somebody said so.
+    /// Time by which the node should be empty, if the user set one.
     pub deadline_unix_s: Option<u64>,
 }
 
-/// A change of the drains.
+/// A command that starts or stops a drain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Empty this node.
+    /// Starts draining a node.
     Start {
-        /// The node to be emptied.
+        /// The node to drain.
         node: NodeId,
-        /// Since when and until when.
+        /// Start time and deadline.
         drain: Drain,
     },
-    /// Use this node again; nothing happens if it is used.
+    /// Stops draining a node. Has no effect if it is not being drained.
     Stop {
-        /// The node to be used again.
+        /// The node to return to service.
         node: NodeId,
     },
 }
 
 impl Drains {
-    /// The drain of a node, if it is to be emptied.
+    /// Returns the drain of a node, if it is being drained.
     #[must_use]
     pub fn get(&self, node: NodeId) -> Option<&Drain> {
         self.0.get(&node)
     }
 
-    /// All of them.
+    /// Iterates over all draining nodes.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Drain)> {
         self.0.iter().map(|(node, drain)| (*node, drain))
     }

@@ -1,4 +1,4 @@
-//! A server's driver: a thread that owns the log, for it waits for the disk, which nobody else should.
+//! The driver of a Raft server. It owns the log and runs on its own thread, because it blocks on disk writes.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -16,35 +16,35 @@ use super::raft::{Agreed, Broken, Core, Out, Status, TICK_MS};
 use super::request::{Proposal, Request};
 use super::rows::{Disk, Message};
 
-/// What the network brings to a server.
+/// An input from the network to the Raft server.
 #[derive(Debug)]
 pub(super) enum Input {
-    /// Another server says something.
+    /// A Raft message from another server.
     Message(Box<Message>),
-    /// A message to this server got lost.
+    /// A message to the server with this Raft ID was lost.
     Lost(u64),
-    /// A snapshot for this server arrived there, or did not.
+    /// The result of sending a snapshot to another server.
     Snapshot { to: u64, arrived: bool },
-    /// Somebody wants to know how it is.
+    /// A request for the Raft status.
     Status(oneshot::Sender<Status>),
 }
 
-/// What a server gives to the network.
+/// The output channels of a Raft server.
 #[derive(Clone, Debug)]
 pub(super) struct Outlets {
-    /// For other servers. What finds no room is lost, which agreement stands.
+    /// Messages for other servers. They are dropped when the channel is full, which Raft tolerates.
     pub(super) messages: mpsc::Sender<Message>,
-    /// Everything that is agreed, in order, for nodes that follow; who is too slow begins anew.
+    /// All committed entries in order, for nodes that follow the log. A receiver that lags too far must start over.
     pub(super) agreed: broadcast::Sender<Arc<Agreed>>,
-    /// Why this server is silent, if it is.
+    /// The reason why this server has stopped participating, if it has.
     pub(super) trouble: watch::Sender<Option<String>>,
 }
 
-/// Takes up the log where the disk has it.
+/// A function that reopens the log from disk.
 pub(super) type Open = Box<dyn Fn() -> Result<(Core, Box<dyn Disk + Send>), Broken> + Send>;
 
-/// Runs a server in a thread of its own until nobody needs it any more or it is broken for good. `open` has opened the
-/// log once, and is asked again whenever the disk has failed.
+/// Runs a Raft server on its own thread until it is no longer needed or fails permanently. `open` reopens the log after
+/// each disk failure.
 pub(super) fn spawn(
     (core, disk): (Core, Box<dyn Disk + Send>),
     open: Open,
@@ -65,22 +65,22 @@ pub(super) fn spawn(
             Err(error) => Err(Broken::Disk(error.to_string())),
         };
         if let Err(broken) = result {
-            tracing::error!("this server takes no part in agreement any more: {broken}");
+            tracing::error!("this Raft server has stopped permanently: {broken}");
             trouble.send_replace(Some(broken.to_string()));
         }
     };
     thread::Builder::new().name("agreement".into()).spawn(work).map(drop)
 }
 
-/// What a panic said.
+/// Extracts the message of a panic.
 fn words(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a fault").to_owned()
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("unknown panic").to_owned()
 }
 
 struct Driver {
     core: Core,
-    /// `None` while it is not known what the disk holds.
+    /// The log storage; `None` after a failed write, while its content is unknown.
     disk: Option<Box<dyn Disk + Send>>,
     open: Open,
     ends: Ends,
@@ -120,7 +120,7 @@ impl Driver {
                 Some(ask) = self.ends.asks.recv() => self.ask(ask),
                 () = due => self.repeat(),
             }
-            // Whatever else has come meanwhile goes into the same write.
+            // Batch other pending inputs into the same disk write.
             for _ in 0..BATCH_MAX {
                 let Ok(input) = self.inputs.try_recv() else { break };
                 self.take(input);
@@ -138,7 +138,7 @@ impl Driver {
             Input::Message(message) => self.core.step(&message),
             Input::Lost(to) => self.core.unreachable(to),
             Input::Snapshot { to, arrived } => self.core.snapshot_sent(to, arrived),
-            // Whoever asked may have gone.
+            // The requester may have stopped waiting.
             Input::Status(reply) => drop(reply.send(self.core.status())),
         }
     }
@@ -150,7 +150,7 @@ impl Driver {
             return;
         }
         let mut encoded = Vec::new();
-        // What stands in the log and cannot be read would end agreement for good.
+        // Check that the proposal can be decoded: an unreadable log entry would stop consensus permanently.
         if wire::encode(&proposal, &mut encoded).is_err()
             || encoded.len() > COMMAND_BYTES_MAX
             || wire::decode::<Proposal>(&encoded).is_err()
@@ -166,7 +166,7 @@ impl Driver {
         waiting.replies.push(reply);
     }
 
-    /// Proposes again what may have been lost, and gives up what waits too long.
+    /// Proposes again what may have been lost, and fails proposals that have timed out.
     fn repeat(&mut self) {
         let now = Instant::now();
         let reason = self.obstacle();
@@ -192,12 +192,12 @@ impl Driver {
         let voters = status.conf.voters.len();
         let alive = status.conf.voters.iter().filter(|id| status.alive.contains(id)).count();
         match status.leader {
-            0 => format!("none of the {voters} servers that vote leads; {alive} of them were heard lately"),
-            _ => format!("{alive} of the {voters} servers that vote were heard lately"),
+            0 => format!("no leader among the {voters} voters; {alive} of them responded recently"),
+            _ => format!("{alive} of the {voters} voters responded recently"),
         }
     }
 
-    /// Does what is to be done. A disk that cannot be written is waited for.
+    /// Processes Raft's pending output. If the disk cannot be written, waits until it can.
     async fn work(&mut self) -> Result<(), Broken> {
         match self.step() {
             Err(Broken::Disk(reason)) => self.wait_for_disk(reason).await,
@@ -205,14 +205,14 @@ impl Driver {
         }
     }
 
-    /// Says and promises nothing until the log can be written again. What a failed write has left on the disk is not
-    /// known, so the log is taken up as after a crash.
+    /// Stays silent and rejects proposals until the log is writable again. The effect of a failed write is unknown, so
+    /// the log is reopened as after a crash.
     async fn wait_for_disk(&mut self, mut reason: String) -> Result<(), Broken> {
         loop {
-            // Closed before it is opened again.
+            // Close the log before reopening it.
             self.disk = None;
             let text = format!("its log cannot be written: {reason}");
-            tracing::error!("this server is silent until that is mended: {text}");
+            tracing::error!("this Raft server is paused until the problem is fixed: {text}");
             let stopped = Err(ProposeError::Stopped(text.clone()));
             self.outlets.trouble.send_replace(Some(text));
             for reply in std::mem::take(&mut self.waiting).into_values().flat_map(|waiting| waiting.replies) {
@@ -232,7 +232,7 @@ impl Driver {
                     (self.core, self.disk) = (core, Some(disk));
                     match self.step() {
                         Ok(()) => {
-                            tracing::info!("the log can be written again");
+                            tracing::info!("the Raft log can be written again");
                             self.outlets.trouble.send_replace(None);
                             return Ok(());
                         }
@@ -247,7 +247,7 @@ impl Driver {
     }
 
     fn step(&mut self) -> Result<(), Broken> {
-        let Some(disk) = &mut self.disk else { return Err(Broken::Disk("it is not open".into())) };
+        let Some(disk) = &mut self.disk else { return Err(Broken::Disk("the Raft log is not open".into())) };
         let before = self.core.state().applied();
         let Out { messages, agreed, replaced } = self.core.ready(disk.as_mut())?;
         for message in messages {
@@ -259,7 +259,7 @@ impl Driver {
         if self.core.state().applied() == before {
             return Ok(());
         }
-        // A log that was taken up again may know less at first than what this node has heard.
+        // A reopened log may at first be behind the state that this node has already published.
         if self.core.state().applied() >= self.ends.state.borrow().applied() {
             self.ends.state.send_replace(Arc::new(self.core.state().clone()));
         }
@@ -273,7 +273,7 @@ impl Driver {
             if let Some((request, outcome)) = &agreed.outcome {
                 self.answer(request, outcome);
             }
-            // Nobody may follow just now.
+            // Sending fails if no node is currently following.
             let _ = self.outlets.agreed.send(Arc::new(agreed));
         }
         Ok(())
@@ -281,17 +281,17 @@ impl Driver {
 
     fn answer(&mut self, request: &Request, outcome: &super::Outcome) {
         for reply in self.waiting.remove(request).into_iter().flat_map(|waiting| waiting.replies) {
-            // Whoever asked may have gone.
+            // The proposer may have stopped waiting.
             let _ = reply.send(Ok(outcome.clone()));
         }
     }
 }
 
-/// A proposal that is not agreed on for so long may have been lost with a leader.
+/// Time after which an uncommitted proposal is repeated, because it may have been lost with a leader.
 const REPEAT_AFTER: Duration = Duration::from_millis(500);
 
-/// Between two looks at a disk that has failed.
+/// Interval between attempts to reopen a failed disk.
 const DISK_AGAIN: Duration = Duration::from_secs(2);
 
-/// Messages and proposals that share one write.
+/// Maximum number of messages, and of proposals, that share one disk write.
 const BATCH_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! The driver of a node that is no server: it follows one of the servers, and proposes through any of them.
+//! The driver of a node that is not a Raft server: it follows the log of one server and proposes through any of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::request::Proposal;
 use super::state::{Outcome, State};
 use super::talk::receive_pieces;
 
-/// Follows what is agreed and brings proposals to servers, until nobody needs it any more.
+/// Follows the replicated state and forwards proposals to the servers, until all handles are dropped.
 pub(super) async fn run(ends: Ends, lines: Lines) {
     let Ends { mut asks, state } = ends;
     let known = state.subscribe();
@@ -35,7 +35,7 @@ pub(super) async fn run(ends: Ends, lines: Lines) {
     following.abort();
 }
 
-/// The servers that are connected, or everybody while nobody is known to be one. The first is another one each time.
+/// Returns the connected Raft servers, or all peers while the membership is unknown. `turn` rotates the order.
 fn servers(lines: &Lines, state: &State, turn: usize) -> Vec<(NodeId, Connection)> {
     let role = |id: &NodeId| state.membership.nodes().get(id).map(|node| node.role);
     let unknown = state.membership.nodes().is_empty();
@@ -53,7 +53,7 @@ async fn follow(told: watch::Sender<Arc<State>>, lines: Lines) {
         let known = told.borrow().clone();
         for (_, connection) in servers(&lines, &known, turn).into_iter().take(1) {
             if let Err(error) = follow_one(&connection, &told).await {
-                tracing::debug!("following what is agreed broke off: {error}");
+                tracing::debug!("lost the stream of committed entries: {error}");
             }
         }
         sleep(AGAIN_AFTER).await;
@@ -72,13 +72,13 @@ async fn follow_one(connection: &Connection, told: &watch::Sender<Arc<State>>) -
                 state = whole;
             }
             Talk::Entry(index, proposal) if index == state.applied() + 1 => match proposal {
-                // What came of it is the business of whoever proposed it.
+                // The outcome matters only to the proposer.
                 Some(proposal) => drop(state.apply(index, *proposal)),
                 None => state.skip_to(index),
             },
             _ => return Ok(()),
         }
-        // A server that lags behind what this node knows is not believed to be news.
+        // Ignore state from a server that lags behind what this node already knows.
         if state.applied() >= told.borrow().applied() {
             told.send_replace(Arc::new(state.clone()));
         }
@@ -86,14 +86,14 @@ async fn follow_one(connection: &Connection, told: &watch::Sender<Arc<State>>) -
     Ok(())
 }
 
-/// Brings a proposal to one server after the other, until one knows what came of it.
+/// Sends a proposal to one server after another, until one returns its outcome.
 pub(super) async fn bring(
     proposal: &Proposal,
     lines: &Lines,
     known: &watch::Receiver<Arc<State>>,
 ) -> Result<Outcome, ProposeError> {
     let deadline = Instant::now() + PROPOSE_MAX;
-    let mut reason = "no server is connected".to_owned();
+    let mut reason = "no Raft server is connected".to_owned();
     for turn in 0.. {
         let state = known.borrow().clone();
         for (id, connection) in servers(lines, &state, turn) {
@@ -109,7 +109,7 @@ pub(super) async fn bring(
                 Ok(Ok(Some((Talk::NoQuorum(why), _)))) => reason = why,
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => reason = format!("server {id}: {error}"),
-                Err(_) => reason = format!("server {id} gives no answer"),
+                Err(_) => reason = format!("server {id} did not reply"),
             }
         }
         if Instant::now() + AGAIN_AFTER > deadline {
@@ -120,8 +120,8 @@ pub(super) async fn bring(
     Err(ProposeError::NoQuorum { waited: PROPOSE_MAX, reason })
 }
 
-/// A server that cannot be followed, or not be asked, is tried again after this time.
+/// Delay before retrying after following or proposing has failed.
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
 
-/// Then another server is asked the same.
+/// Time to wait for one server before sending the proposal to another.
 const SERVER_MAX: Duration = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! Hostile bytes on the streams by which the cluster agrees, and what a node does with those that can be read.
+//! Fuzzes the consensus streams, and applies the inputs that can be decoded.
 
 use fuzzing::messages::messages;
 use fuzzing::{codec, target};
@@ -13,7 +13,7 @@ use crate::queue::{self, End, Home, Owner, Spec, Submission, TaskId};
 
 const NODES: [NodeId; 2] = [NodeId([1; 32]), NodeId([2; 32])];
 
-/// What a small cluster may agree on, in an order in which all of it has an effect.
+/// Returns typical commands of a small cluster, in an order in which each has an effect.
 fn commands() -> Vec<Command> {
     let owner = Owner { uid: 1000, gid: 1000, groups: vec![] };
     let spec = Spec::new(vec![b"sim".to_vec()], b"/".to_vec(), Home::Any);
@@ -46,7 +46,7 @@ fn founded() -> State {
     State::founded(vec![(NODES[0], server("n1")), (NODES[1], server("n2"))], Vec::new())
 }
 
-/// Whoever follows applies it to what it knows, and everything goes on from there.
+/// Applies a hostile proposal between valid ones, as a follower would, and checks that the state still round-trips.
 fn agree_on(hostile: Proposal) {
     let (mut state, mut hostile) = (founded(), Some(hostile));
     for (number, command) in (2..).zip(commands()) {
@@ -57,7 +57,7 @@ fn agree_on(hostile: Proposal) {
     }
     let mut encoded = Vec::new();
     wire::encode_long(&state, &mut encoded).unwrap();
-    assert!(wire::decode_long::<State>(&encoded).unwrap() == state, "a snapshot holds something else");
+    assert!(wire::decode_long::<State>(&encoded).unwrap() == state, "the state changed in a snapshot round trip");
 }
 
 #[test]
@@ -115,10 +115,10 @@ fn states_of_servers() {
         }
         wholes
     };
-    // As much as a text claims to be long is allocated before it is read, and it is encoded and read once more.
+    // A string's claimed length is allocated before it is read, and the state is encoded and decoded once more.
     let target = target!("states").valid(valid).length_max(64 << 10).allocated_max(ALLOCATED_MAX);
     target.run(codec(wire::decode_long::<State>, encoded));
 }
 
-/// Three states as long as they may be.
+/// Allocation limit: three states of the maximum size.
 const ALLOCATED_MAX: u64 = 3 * LONG_BYTES_MAX as u64;

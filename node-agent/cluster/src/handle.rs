@@ -1,4 +1,4 @@
-//! How the rest of the agent proposes commands and reads what is agreed, whatever drives the log.
+//! The agent's interface for proposing commands and reading the replicated state, independent of the driver behind it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,48 +10,48 @@ use tokio::time::timeout;
 use super::request::{Proposal, Request};
 use super::state::{Command, Outcome, Refused, Reply, State};
 
-/// The agreed state at this node, and the way to change it. Clones share one driver.
+/// A handle for reading and changing the replicated state. Clones share one driver.
 #[derive(Clone, Debug)]
 pub struct Handle {
     asks: mpsc::Sender<Ask>,
     state: watch::Receiver<Arc<State>>,
 }
 
-/// What a driver is asked: to bring this proposal into the log, and to say what came of it.
+/// A request to the driver to commit a proposal and return its outcome.
 #[derive(Debug)]
 pub(super) struct Ask {
     pub(super) proposal: Proposal,
-    /// Dropped by whoever does not wait any more.
+    /// Channel for the outcome. The proposer closes it when it stops waiting.
     pub(super) reply: oneshot::Sender<Result<Outcome, ProposeError>>,
 }
 
-/// A driver's ends of a [`Handle`].
+/// The driver's ends of the channels of a [`Handle`].
 #[derive(Debug)]
 pub(super) struct Ends {
     pub(super) asks: mpsc::Receiver<Ask>,
     pub(super) state: watch::Sender<Arc<State>>,
 }
 
-/// Why a command was not done, or not known to be done.
+/// The reason why a command was not applied, or is not known to be applied.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ProposeError {
-    /// It was agreed on, and changes nothing for this reason.
+    /// The command was committed, but the state machine refused it for this reason.
     #[error(transparent)]
     Refused(#[from] Refused),
-    /// No majority of the voters answered in time. The command may still be done later; under the same [`Request`] it
-    /// can be proposed again and is done once.
-    #[error("no majority of the cluster's servers agreed within {} s: {reason}", waited.as_secs())]
+    /// No quorum of voters responded in time. The command may still be applied later; proposing it again with the same
+    /// [`Request`] applies it only once.
+    #[error("no majority of the cluster's Raft servers responded within {} s: {reason}", waited.as_secs())]
     NoQuorum {
-        /// How long was waited.
+        /// How long the proposer waited.
         waited: Duration,
-        /// What stands in the way, as far as this node knows.
+        /// The cause, as far as this node knows.
         reason: String,
     },
-    /// The command is larger than an entry of the log may be.
+    /// The command exceeds the maximum size of a log entry.
     #[error("the command is larger than {} KiB", COMMAND_BYTES_MAX / 1024)]
     TooLarge,
-    /// This node takes no part in agreeing any more.
-    #[error("this node takes no part in what the cluster agrees on: {0}")]
+    /// This node no longer participates in consensus.
+    #[error("this node does not participate in Raft consensus: {0}")]
     Stopped(String),
 }
 
@@ -62,7 +62,7 @@ impl Handle {
         (Handle { asks, state }, Ends { asks: asked, state: told })
     }
 
-    /// Proposes a command and waits until it is agreed on and applied, at any node.
+    /// Proposes a command and waits until it is committed and applied, though not necessarily on this node.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -71,7 +71,8 @@ impl Handle {
         self.propose_as(request, command).await
     }
 
-    /// A name for a command that may have to be proposed more than once. Waits until this node knows what is agreed.
+    /// Creates an idempotency key for a command that may have to be proposed more than once. Waits until this node has
+    /// the replicated state.
     ///
     /// # Errors
     /// [`ProposeError::NoQuorum`] and [`ProposeError::Stopped`].
@@ -80,27 +81,27 @@ impl Handle {
         let known = state.wait_for(|state| state.applied() > 0);
         match timeout(PROPOSE_MAX, known).await {
             Ok(Ok(state)) => Ok(Request::new(state.applied())),
-            Ok(Err(_)) => Err(ProposeError::Stopped("it has no log, or its agent ends".into())),
+            Ok(Err(_)) => Err(ProposeError::Stopped("it has no Raft log, or its agent is shutting down".into())),
             Err(_) => {
-                let reason = "this node has not heard from any of them yet".into();
+                let reason = "this node has not received the replicated state from any of them yet".into();
                 Err(ProposeError::NoQuorum { waited: PROPOSE_MAX, reason })
             }
         }
     }
 
-    /// Proposes a command under a name: however often this is done, the command is done once.
+    /// Proposes a command with an idempotency key. However often this is called, the command is applied once.
     ///
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose_as(&self, request: Request, command: Command) -> Result<Reply, ProposeError> {
-        let ended = || ProposeError::Stopped("it has no log, or its agent ends".into());
+        let ended = || ProposeError::Stopped("it has no Raft log, or its agent is shutting down".into());
         let (reply, outcome) = oneshot::channel();
         let ask = Ask { proposal: Proposal { request, command }, reply };
         let exchange = async {
             self.asks.send(ask).await.map_err(|_| ended())?;
             outcome.await.map_err(|_| ended())?
         };
-        // The driver knows better why it takes so long, and is given the time to say so.
+        // Wait a little longer than the driver, which can report a more precise reason.
         match timeout(PROPOSE_MAX + Duration::from_secs(1), exchange).await {
             Ok(answer) => Ok(answer??),
             Err(_) => {
@@ -109,7 +110,8 @@ impl Handle {
         }
     }
 
-    /// The same, and waits until this node itself has heard of it: whoever asks here afterwards finds it done.
+    /// Like [`Handle::propose_as`], and also waits until this node has applied the command, so that later local reads
+    /// see it.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -122,24 +124,24 @@ impl Handle {
         };
         if stands_in_log {
             let mut state = self.state();
-            // Who hears nothing more has the answer all the same.
+            // Return the outcome even if this node does not catch up in time.
             let _ = timeout(PROPOSE_MAX, state.wait_for(|state| state.outcome(&request).is_some())).await;
         }
         answer
     }
 
-    /// What is agreed, as far as this node has heard.
+    /// Returns a receiver for this node's latest copy of the replicated state.
     #[must_use]
     pub fn state(&self) -> watch::Receiver<Arc<State>> {
         self.state.clone()
     }
 }
 
-/// How long a proposal waits for a majority: more than the time that servers need to find a new leader.
+/// How long a proposal waits for a quorum. It is longer than a leader election.
 pub const PROPOSE_MAX: Duration = Duration::from_secs(6);
 
-/// Longest encoded command. What is larger than this is no record but data.
+/// Maximum size of an encoded command. The log is not meant for bulk data.
 pub const COMMAND_BYTES_MAX: usize = 512 * 1024;
 
-/// Proposals that wait for the driver; whoever brings more waits.
+/// Capacity of the driver's proposal queue. Further proposers wait.
 const ASKS_MAX: usize = 256;

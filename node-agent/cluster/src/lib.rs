@@ -1,14 +1,14 @@
-//! What the cluster agrees on: who belongs to it, who is drained, which jobs there are.
+//! The cluster's replicated state: its members, the draining nodes and the job queue.
 //!
 //! ```text
-//! whoever decides --Command--> Handle --> driver --> agreed log --> State::apply, the same everywhere
-//!                <---Reply---                                        `--> Handle::state, at every node
+//! proposer --Command--> Handle --> driver --> Raft log --> State::apply, identical on every node
+//! <---Reply---                                     `--> Handle::state, on every node
 //! ```
 //!
-//! [`State`] is a pure function of the agreed log: no clock, no randomness, no files. A time that matters stands in the
-//! command. A command is proposed under a [`Request`], and is applied at most once however often it is repeated.
-//! Whoever only wants to know reads [`Handle::state`], which needs nobody else; without a majority of the voters nothing
-//! new is agreed, and everything that was agreed stays known.
+//! [`State`] is a pure function of the committed log: it uses no clock, randomness or files, and any timestamp is part
+//! of the command. A command is proposed with a [`Request`] key, and is applied at most once however often it is
+//! repeated. Readers use [`Handle::state`], which needs no other node. Without a quorum of voters nothing new is
+//! committed, but the committed state stays readable.
 #![forbid(unsafe_code)]
 
 pub mod alone;
@@ -37,7 +37,7 @@ pub use raft::CLOSE_ENTRIES;
 pub use request::{Proposal, Request};
 pub use state::{Command, Outcome, Refused, Reply, State};
 
-/// Nodes that a node keeps in mind besides itself.
+/// Maximum number of other nodes that a node tracks.
 pub const MEMBERS_MAX: usize = 256;
 
 #[cfg(test)]

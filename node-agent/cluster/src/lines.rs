@@ -1,4 +1,4 @@
-//! The connections to other agents, as agreement uses them, and what is said on their streams.
+//! The connections to other agents that consensus uses, and the messages on their streams.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,49 +12,50 @@ use super::request::Proposal;
 use super::rows::Message;
 use super::state::Outcome;
 
-/// What is said on a stream of [`Channel::Cluster`](transport::channel::Channel): its first frame says which of the
-/// three conversations it is.
+/// A message on a [`Channel::Cluster`](transport::channel::Channel) stream. The first frame selects one of three
+/// exchanges: Raft messages, a proposal, or following the log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Talk {
-    /// From server to server; more follow on the same stream. A snapshot has a stream of its own: its state is in the
-    /// tails of this frame and of the following ones, and the other side says `Taken` when it has all of it.
+    /// A Raft message between servers; more follow on the same stream. A snapshot has its own stream: its state is in
+    /// the tails of this frame and the following ones, and the receiver replies `SnapshotEnd` when it has all of it.
     Message(Box<Message>),
-    /// A part of a snapshot's state, in the tail.
+    /// A chunk of a snapshot's state, in the tail.
     Piece,
-    /// The end of a snapshot, and the answer to it.
+    /// Marks the end of a snapshot, and also acknowledges it.
     Taken,
-    /// From any node to a server; answered by `Done`, `NoQuorum` or `NoServer`.
+    /// A proposal from any node to a server. The reply is `Done`, `NoQuorum` or `NotServer`.
     Propose(Box<Proposal>),
-    /// What came of a proposal.
+    /// The outcome of a proposal.
     Done(Outcome),
-    /// No majority agreed in time, for this reason.
+    /// No quorum committed the proposal in time, for this reason.
     NoQuorum(String),
-    /// The asked node is no server, or takes no part any more.
+    /// The receiving node is not a Raft server, or no longer participates.
     NoServer,
-    /// From any node to a server: tell me all that is agreed; answered by `State` and then `Entry` for ever.
+    /// Subscribes any node to a server's committed log. The reply is `State`, followed by an endless stream of `Entry`.
     Follow,
-    /// All that is agreed up to this index, in the tails of this frame and the following `Piece`s, up to `Taken`.
+    /// The replicated state up to this index, in the tails of this frame and the following `Chunk` frames, up to
+    /// `SnapshotEnd`.
     State(u64),
-    /// One more entry, with its index.
+    /// The next committed entry, with its index.
     Entry(u64, Option<Box<Proposal>>),
 }
 
-/// The connections of this node. Clones are the same.
+/// This node's connections to other agents. Clones share the same map.
 #[derive(Clone, Debug, Default)]
 pub struct Lines(Arc<Mutex<BTreeMap<NodeId, Connection>>>);
 
 impl Lines {
-    /// From now on this connection leads to the node.
+    /// Sets the connection to a node.
     pub fn set(&self, id: NodeId, connection: Connection) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, connection);
     }
 
-    /// There is no connection to the node any more.
+    /// Removes the connection to a node.
     pub fn remove(&self, id: NodeId) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
     }
 
-    /// By the number in the log.
+    /// Returns the connection to the node with this Raft ID.
     pub(super) fn numbered(&self, number: u64) -> Option<Connection> {
         let lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         lines.iter().find(|(id, _)| log_number(**id) == number).map(|(_, connection)| connection.clone())
@@ -66,5 +67,5 @@ impl Lines {
     }
 }
 
-/// Bytes of a state in one frame.
+/// Maximum number of snapshot bytes in one frame.
 pub(super) const PIECE_BYTES: usize = 1024 * 1024;

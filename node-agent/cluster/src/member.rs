@@ -1,4 +1,4 @@
-//! This node's part in what the cluster agrees on: a server's, or that of a node that follows.
+//! This node's role in consensus: either a Raft server or a node that follows the log.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,49 +19,50 @@ use super::storage::{Storage, StorageError};
 use super::talk::{self, Desk};
 use super::{follow, send};
 
-/// This node's part. Clones are the same.
+/// This node's participation in consensus. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Part {
     handle: Handle,
     lines: Lines,
     desk: Option<Desk>,
-    /// Why a server is silent, if it is: for good, or until its disk can be written again.
+    /// The reason why this server has stopped, permanently or until its disk is writable again.
     trouble: watch::Receiver<Option<String>>,
 }
 
-/// Why a server's log cannot be taken up.
+/// The reason why a server's Raft log cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum PartError {
-    /// Its file.
+    /// The log file cannot be accessed.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// What is in it.
+    /// The content of the log is unusable.
     #[error(transparent)]
     Broken(#[from] Broken),
 }
 
-/// Makes the log of the first server of a cluster, with what is agreed from the start.
+/// Creates the Raft log of a cluster's first server, with the initial state.
 ///
 /// # Errors
-/// See [`PartError`].
+/// See [`ParticipantError`].
 pub fn found(log: &Path, id: NodeId, state: &State) -> Result<(), PartError> {
     Storage::create(log, &founded(log_number(id), state)?)?;
     Ok(())
 }
 
-/// Makes the empty log of a server that joins.
+/// Creates the empty Raft log of a joining server.
 ///
 /// # Errors
-/// See [`PartError`].
+/// See [`ParticipantError`].
 pub fn join(log: &Path) -> Result<(), PartError> {
     Storage::create(log, &Batch { hard: Some(Hard::default()), ..Batch::default() })?;
     Ok(())
 }
 
 impl Part {
-    /// Takes part; `log` is where a server keeps its log. Must be called within a tokio runtime.
+    /// Starts participating. `log` is the path of the Raft log if this node is a server. Must be called within a tokio
+    /// runtime.
     ///
-    /// A server whose log cannot be used takes no part, and says why: the node serves all the same.
+    /// A server whose log is unusable does not participate and reports why, but the node keeps running.
     #[must_use]
     pub fn take(id: NodeId, log: Option<&Path>) -> Part {
         let Some(log) = log else {
@@ -71,7 +72,7 @@ impl Part {
             return Part { handle, lines, desk: None, trouble: watch::channel(None).1 };
         };
         Part::serve(id, log).unwrap_or_else(|error| {
-            tracing::error!("this server takes no part in agreement: {error}");
+            tracing::error!("this Raft server cannot start: {error}");
             let (handle, _) = Handle::new(State::default());
             let trouble = watch::channel(Some(error.to_string())).1;
             Part { handle, lines: Lines::default(), desk: None, trouble }
@@ -89,7 +90,7 @@ impl Part {
         let lines = Lines::default();
         tokio::spawn(send::distribute(sending, lines.clone(), inputs.clone()));
         let path = log.to_owned();
-        // After a failed write it is the disk's fault whatever cannot be read.
+        // After a failed write, treat any error in reopening the log as a disk failure.
         let again = Box::new(move || {
             let storage = Storage::open(&path).map_err(|error| Broken::Disk(error.to_string()))?;
             take_up(id, storage).map_err(|error| Broken::Disk(error.to_string()))
@@ -100,44 +101,44 @@ impl Part {
         Ok(Part { handle, lines, desk: Some(desk), trouble })
     }
 
-    /// The way to propose and to read.
+    /// Returns the handle for proposing commands and reading the state.
     #[must_use]
     pub fn handle(&self) -> &Handle {
         &self.handle
     }
 
-    /// The connections that agreement uses.
+    /// Returns the connections that consensus uses.
     #[must_use]
     pub fn lines(&self) -> &Lines {
         &self.lines
     }
 
-    /// Answers a stream of [`Channel::Cluster`](transport::channel::Channel) that node `from` opened.
+    /// Serves a [`Channel::Cluster`](transport::channel::Channel) stream that node `from` has opened.
     pub async fn converse(self, from: NodeId, sender: FrameSender, receiver: FrameReceiver) {
         talk::serve(from, sender, receiver, self.desk).await;
     }
 
-    /// Why this server says nothing, if it does not.
+    /// Returns the reason why this server has stopped, if it has.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         self.trouble.borrow().clone()
     }
 
-    /// How agreement is here; `None` at a node that is no server.
+    /// Returns the Raft status, or `None` on a node that is not a server.
     ///
     /// # Errors
-    /// [`ProposeError::Stopped`] if this server takes no part any more.
+    /// Returns [`ProposeError::Stopped`] if this server no longer participates.
     pub async fn status(&self) -> Result<Option<Status>, ProposeError> {
         if let Some(trouble) = self.trouble() {
             return Err(ProposeError::Stopped(trouble));
         }
         let Some(desk) = &self.desk else { return Ok(None) };
-        let stopped = || ProposeError::Stopped("see the agent's messages".into());
+        let stopped = || ProposeError::Stopped("see the agent's log".into());
         desk.status().await.map(Some).ok_or_else(stopped)
     }
 
-    /// Waits until a server that retires has no part in the log any more; false if that takes too long. A node that is no
-    /// server knows nothing of it.
+    /// Waits until a retiring server has left the Raft configuration. Returns false on timeout. A node that is not a
+    /// server cannot observe this and returns true.
     pub async fn sees_out(&self, id: NodeId, limit: Duration) -> bool {
         match &self.desk {
             Some(desk) => desk.sees_out(id, limit).await,
@@ -145,7 +146,7 @@ impl Part {
         }
     }
 
-    /// Proposes a command through other servers: this one may have no part in the log any more.
+    /// Proposes a command through other servers, because this one may have left the Raft configuration.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -160,11 +161,11 @@ fn take_up(id: NodeId, (disk, saved): (Storage, Saved)) -> Result<(Core, Box<dyn
     Ok((core, Box::new(disk)))
 }
 
-/// Messages from other servers that wait for the driver.
+/// Capacity of the queue of incoming Raft messages.
 const INPUTS_MAX: usize = 1024;
 
-/// Messages to other servers that wait to be sorted.
+/// Capacity of the queue of outgoing Raft messages, before they are distributed to peers.
 const MESSAGES_MAX: usize = 1024;
 
-/// Entries that a node that follows may lag behind before it is told everything anew.
+/// Number of entries by which a following node may lag before it needs a full snapshot.
 const AGREED_MAX: usize = 1024;

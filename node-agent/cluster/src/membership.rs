@@ -1,4 +1,4 @@
-//! Who belongs to the cluster, as it is agreed: nodes, their roles and addresses, join tokens, and who never returns.
+//! The replicated cluster membership: nodes with their roles and addresses, join tokens, and permanently removed nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -11,78 +11,79 @@ use transport::identity::TokenRecord;
 use crate::MEMBERS_MAX;
 pub use rotation::{Rotation, Step};
 
-/// What a node is to the cluster.
+/// A node's role in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// It runs programs and follows what is agreed.
+    /// A node that runs programs and follows the replicated state.
     #[default]
     Node,
-    /// It also keeps the agreed log, and may vote on it.
+    /// A node that also stores the Raft log and may be a voter.
     Server,
 }
 
 /// A node that belongs to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Unique among all that belong to it now.
+    /// Node name, unique among the current members.
     pub name: String,
-    /// Where its agent listens (UDP); unknown until the agent has been started once.
+    /// UDP address of the node's agent; unknown until the agent has started once.
     pub addr: Option<SocketAddr>,
-    /// What it is.
+    /// The node's role.
     pub role: Role,
 }
 
-/// A join token and what its user becomes.
+/// A join token and the role that it grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// Without the secret.
+    /// The token's data, without the secret.
     pub record: TokenRecord,
-    /// What its user becomes.
+    /// The role of the node that joins with this token.
     pub role: Role,
 }
 
-/// Everything about membership that is agreed.
+/// The replicated membership state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
     nodes: BTreeMap<NodeId, Node>,
     tokens: BTreeMap<[u8; 4], Token>,
-    /// An id comes from a key and is never taken back, so a node that was removed can only return under another key.
+    /// IDs of removed nodes. An ID derives from a key and is never readmitted, so a removed node can rejoin only with a
+    /// new key.
     gone: BTreeSet<NodeId>,
-    /// None as long as the first authority has never been replaced.
+    /// The latest CA rotation; `None` if the first CA has never been replaced.
     rotation: Option<Rotation>,
 }
 
 impl Membership {
-    /// The nodes that belong to the cluster.
+    /// Returns the nodes that belong to the cluster.
     #[must_use]
     pub fn nodes(&self) -> &BTreeMap<NodeId, Node> {
         &self.nodes
     }
 
-    /// The join tokens that are remembered, also those that were used.
+    /// Returns the stored join tokens, including used ones.
     #[must_use]
     pub fn tokens(&self) -> &BTreeMap<[u8; 4], Token> {
         &self.tokens
     }
 
-    /// Those that were removed, and never return.
+    /// Returns the IDs of the permanently removed nodes.
     #[must_use]
     pub fn gone(&self) -> &BTreeSet<NodeId> {
         &self.gone
     }
 
-    /// The latest replacement of the cluster's authority.
+    /// Returns the latest rotation of the cluster's CA.
     #[must_use]
     pub fn rotation(&self) -> Option<&Rotation> {
         self.rotation.as_ref()
     }
 
-    /// The servers among the nodes.
+    /// Iterates over the nodes that are Raft servers.
     pub fn servers(&self) -> impl Iterator<Item = (NodeId, &Node)> {
         self.nodes.iter().filter(|(_, node)| node.role == Role::Server).map(|(id, node)| (*id, node))
     }
 
-    /// The node of this name.
+    /// Looks up a node by name.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<(NodeId, &Node)> {
         self.nodes.iter().find(|(_, node)| node.name == name).map(|(id, node)| (*id, node))
@@ -163,7 +164,8 @@ impl Membership {
             Some(node) if node.role == Role::Server && self.servers().count() == 1 => {
                 return Err(Refused::LastServer);
             }
-            // It has a certificate all the same, if the log was restored from a copy that is older than its admission.
+            // An unknown node is still recorded as removed: it may hold a certificate if the log was restored from a
+            // backup older than its admission.
             None if self.gone.contains(&id) => return Err(Refused::UnknownNode),
             _ => {}
         }
@@ -184,36 +186,36 @@ impl Membership {
     fn go_on_rotating(&mut self) {
         let Some(rotation) = &mut self.rotation else { return };
         if rotation.go_on(self.nodes.keys()) && rotation.step == Step::Show {
-            // They name the old authority, whose certificate nobody is going to show.
+            // Drop unused tokens: they name the old CA, whose certificates no node will present any more.
             self.tokens.retain(|_, token| token.record.used);
         }
     }
 }
 
-/// The number of a server in the agreed log. It comes from the key, so that it is never used again.
+/// Returns a server's Raft ID. It derives from the node's key, so it is never reused.
 #[must_use]
 pub fn log_number(id: NodeId) -> u64 {
     let mut first = [0; 8];
     first.copy_from_slice(&id.0[..8]);
-    // Zero means "nobody" there.
+    // Raft uses zero to mean "no node".
     u64::from_le_bytes(first).max(1)
 }
 
-/// The compact number of a node, by which gossip names it. It comes from the key too, and nobody is admitted whose number
-/// is taken; the number in the log begins with the same bytes, so that is free as well.
+/// Returns the compact number that identifies a node in gossip. It also derives from the key, and a node whose number
+/// is taken is not admitted. The Raft ID starts with the same bytes, so it is unique too.
 #[must_use]
 pub fn node_number(id: NodeId) -> NodeNumber {
     let [a, b, c, d, ..] = id.0;
     NodeNumber(u32::from_le_bytes([a, b, c, d]))
 }
 
-/// Join tokens that the cluster keeps in mind.
+/// Maximum number of stored join tokens.
 pub const TOKENS_MAX: usize = 1024;
 
-/// Nodes of a cluster: those that each keeps in mind, and itself.
+/// Maximum number of nodes in a cluster: the peers that a node tracks, plus itself.
 pub const NODES_MAX: usize = MEMBERS_MAX + 1;
 
-/// How long an ended token is remembered, so that its user hears "expired" and not "unknown".
+/// How long an expired token is kept, so that its user gets "expired" and not "unknown".
 const KEPT_AFTER_END_S: u64 = 24 * 3600;
 
 mod command;

@@ -1,4 +1,4 @@
-//! Proposals that can be repeated safely: each has a request id, and counts once.
+//! Idempotent proposals: each has a unique ID and is applied once, however often it is retried.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -8,35 +8,35 @@ use serde::{Deserialize, Serialize};
 
 use super::state::{Command, Outcome};
 
-/// Names one proposal for all time.
+/// Unique ID of a proposal, the same in all retries.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Request {
     id: [u8; 16],
-    /// The length of the log that the proposer had seen. A repetition that reaches the log more than [`WINDOW`]
-    /// entries later is refused, so that only the results of the last [`WINDOW`] entries must be remembered.
+    /// Length of the log that the proposer had seen. A retry that reaches the log more than [`DEDUP_WINDOW`] entries
+    /// later is rejected, so that only the results of the last [`DEDUP_WINDOW`] entries must be remembered.
     born: u64,
 }
 
-/// What goes into the log.
+/// Payload of a normal Raft log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// Under which it counts once.
+    /// ID by which retries are deduplicated.
     pub request: Request,
-    /// What is to be done.
+    /// Command to apply to the replicated state.
     pub command: Command,
 }
 
 impl Request {
-    /// A new one, by somebody who has seen the first `born` entries of the log.
+    /// Creates a random ID for a proposer that has seen the first `base_index` entries of the log.
     #[must_use]
     pub fn new(born: u64) -> Request {
         let mut id = [0; 16];
-        // Up to 256 bytes come whole or not at all, and not at all only before the kernel is up.
-        getrandom(&mut id, GetRandomFlags::empty()).expect("the kernel gives random bytes");
+        // `getrandom` never returns short for up to 256 bytes, and fails only before the entropy pool is initialized.
+        getrandom(&mut id, GetRandomFlags::empty()).expect("getrandom failed");
         Request { id, born }
     }
 
-    /// The one of these sixteen bytes, for tests that must be the same each time.
+    /// Creates an ID from a fixed number, for deterministic tests and the cluster's first entry.
     #[must_use]
     pub fn numbered(number: u128, born: u64) -> Request {
         Request { id: number.to_le_bytes(), born }
@@ -49,27 +49,27 @@ impl fmt::Debug for Request {
     }
 }
 
-/// What came of the last [`WINDOW`] entries.
+/// Results of the proposals in the last [`DEDUP_WINDOW`] entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Recent {
     outcomes: BTreeMap<Request, Outcome>,
-    /// By the index at which each was applied, oldest first.
+    /// Proposal IDs with the index at which each was applied, oldest first.
     order: VecDeque<(u64, Request)>,
 }
 
-/// Whether a proposal is to be applied.
+/// Result of checking whether a proposal is a duplicate.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Seen {
-    /// It is new.
+    /// The proposal has not been applied before.
     Never,
-    /// It was applied, with this result.
+    /// The proposal was already applied, with this result.
     Applied(Outcome),
-    /// It comes too late to tell.
+    /// The proposal is older than the deduplication window, so it may or may not have been applied.
     Late,
 }
 
 impl Recent {
-    /// What is known of a request that stands at `index` of the log.
+    /// Checks whether the proposal at log position `index` was applied before.
     pub(super) fn seen(&self, index: u64, request: &Request) -> Seen {
         match self.outcomes.get(request) {
             Some(outcome) => Seen::Applied(outcome.clone()),
@@ -89,5 +89,5 @@ impl Recent {
     }
 }
 
-/// For how many entries of the log a result is remembered.
+/// Number of log entries for which the result of a proposal is remembered.
 pub const WINDOW: u64 = 4096;

@@ -1,161 +1,161 @@
-//! The log and its messages as plain types: what is written to disk and what servers send each other.
+//! Plain types for the Raft log and Raft messages, as stored on disk and sent between servers.
 //!
-//! They mirror those of the raft crate, whose own encoding is never parsed here: it recurses without a limit
-//! (RUSTSEC-2024-0437).
+//! They correspond to the raft crate's types, whose protobuf encoding is never parsed here because the parser recurses
+//! without a limit (RUSTSEC-2024-0437).
 
 use serde::{Deserialize, Serialize};
 
-/// An entry of the log.
+/// An entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// What it holds.
+    /// Type of the payload.
     pub kind: EntryKind,
-    /// The term in which it was proposed.
+    /// Raft term in which the entry was proposed.
     pub term: u64,
-    /// Its place in the log, from 1.
+    /// Log index, starting at 1.
     pub index: u64,
-    /// A [`Proposal`](super::Proposal), a change of the voters, or nothing.
+    /// An encoded [`Proposal`](super::Proposal) or configuration change, or empty.
     #[serde(with = "transport::wire::bytes")]
     pub data: Vec<u8>,
 }
 
-/// What an entry holds.
+/// Payload type of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntryKind {
-    /// A proposal, or nothing: a new leader begins with an empty entry.
+    /// A proposal, or the empty entry with which a new leader starts its term.
     Normal,
-    /// A change of one voter.
+    /// A configuration change for one server.
     Change,
-    /// A change of several voters, or nothing: the end of such a change.
+    /// A configuration change for several servers or, if empty, the end of a joint configuration.
     ChangeV2,
 }
 
-/// Who votes and who only follows, by their numbers.
+/// The Raft configuration: voters and learners, by Raft ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conf {
-    /// They vote.
+    /// Servers that vote.
     pub voters: Vec<u64>,
-    /// They follow.
+    /// Servers that replicate the log without voting.
     pub learners: Vec<u64>,
-    /// While the voters change: the former ones, who still have a say.
+    /// Voters of the old configuration, which still vote during a joint configuration.
     pub voters_outgoing: Vec<u64>,
-    /// Those who only follow as soon as the change is over.
+    /// Servers that become learners when the joint configuration ends.
     pub learners_next: Vec<u64>,
-    /// Whether the change ends by itself.
+    /// Whether the leader leaves the joint configuration automatically.
     pub auto_leave: bool,
 }
 
 impl Conf {
-    /// Whether it names this server in any way.
+    /// Returns whether server `id` is a voter, an outgoing voter or a learner.
     #[must_use]
     pub fn names(&self, id: u64) -> bool {
         [&self.voters, &self.learners, &self.voters_outgoing].iter().any(|ids| ids.contains(&id))
     }
 }
 
-/// What a server must never forget.
+/// The Raft hard state, which must survive a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hard {
-    /// The latest term that it has seen.
+    /// Latest term that the server has seen.
     pub term: u64,
-    /// For whom it voted in that term, or 0.
+    /// Raft ID of the candidate that the server voted for in that term, or 0.
     pub vote: u64,
-    /// Up to which index the log is agreed, as far as it knows.
+    /// Highest index that the server knows to be committed.
     pub commit: u64,
 }
 
-/// The result of the log up to an index, in place of the entries.
+/// A snapshot of the replicated state, which replaces the log entries up to its index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// The last index that it holds.
+    /// Index of the last entry included.
     pub index: u64,
-    /// That entry's term.
+    /// Term of the last entry included.
     pub term: u64,
-    /// The voters at that index.
+    /// Voter configuration as of `index`.
     pub conf: Conf,
-    /// The encoded [`State`](super::State) at that index.
+    /// The encoded [`State`](super::State) as of `index`.
     pub state: Vec<u8>,
 }
 
-/// A message between servers.
+/// A Raft message between servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
-    /// Its number in the raft crate.
+    /// Numeric value of the raft crate's `MessageType`.
     pub kind: i32,
-    /// To whom.
+    /// Raft ID of the recipient.
     pub to: u64,
-    /// From whom.
+    /// Raft ID of the sender.
     pub from: u64,
     /// The sender's term.
     pub term: u64,
     /// The term of the entry before `entries`.
     pub log_term: u64,
-    /// The index of the entry before `entries`, or another one, by kind.
+    /// Index of the entry before `entries`; for messages other than appends, the meaning depends on `kind`.
     pub index: u64,
-    /// To be appended.
+    /// Entries to append.
     pub entries: Vec<Entry>,
-    /// Up to where the log is agreed.
+    /// The sender's commit index.
     pub commit: u64,
-    /// That entry's term.
+    /// Term of the entry at `commit`.
     pub commit_term: u64,
-    /// Without its state, which travels as raw bytes beside the message.
+    /// Snapshot to install. Its state is left empty on the wire and follows the message as raw bytes.
     pub snapshot: Option<Snapshot>,
     /// The sender needs a snapshot of at least this index.
     pub request_snapshot: u64,
-    /// Whether it refuses.
+    /// Whether the sender rejects the request that this message replies to.
     pub reject: bool,
-    /// Where to try again.
+    /// Log index from which the leader should retry after a rejection.
     pub reject_hint: u64,
-    /// Whatever the sender wants back.
+    /// Opaque data that the recipient echoes in its reply.
     pub context: Vec<u8>,
     /// The candidate's priority.
     pub priority: i64,
 }
 
-/// What has to be on disk before anything that depends on it leaves this server: one transaction.
+/// One disk transaction. It must be durable before any message that depends on it is sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// Replaces the former snapshot.
+    /// New snapshot, which replaces the stored one.
     pub snapshot: Option<Snapshot>,
-    /// The log begins after this index and term; what stands before is dropped.
+    /// Index and term after which the log now starts; earlier entries are deleted.
     pub start: Option<(u64, u64)>,
-    /// Nothing of the log before this batch holds any more.
+    /// Whether all stored entries are deleted first.
     pub clear: bool,
-    /// Appended; entries of the same and of later indices are replaced.
+    /// Entries to append. They replace stored entries with the same or a later index.
     pub append: Vec<Entry>,
-    /// Replaces the former one.
+    /// New hard state, which replaces the stored one.
     pub hard: Option<Hard>,
 }
 
 impl Batch {
-    /// Whether there is nothing to write.
+    /// Returns whether there is nothing to write.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Batch::default()
     }
 }
 
-/// What a server finds on its disk.
+/// The Raft state that a server reads from its disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Saved {
-    /// The latest; a joiner has none yet.
+    /// Latest snapshot; `None` on a server that has just joined.
     pub snapshot: Option<Snapshot>,
-    /// The index and term before the first entry.
+    /// Index and term of the entry that precedes the first stored entry.
     pub start: (u64, u64),
-    /// In order, without gaps.
+    /// Log entries, in order and without gaps.
     pub entries: Vec<Entry>,
-    /// The latest.
+    /// Latest hard state.
     pub hard: Hard,
 }
 
 impl Saved {
-    /// A disk with nothing on it.
+    /// Returns the contents of an empty disk.
     #[must_use]
     pub fn nothing() -> Saved {
         Saved { snapshot: None, start: (0, 0), entries: Vec::new(), hard: Hard::default() }
     }
 
-    /// Writes a batch, as a disk does.
+    /// Applies a batch in memory, with the same result as writing it to disk.
     pub fn write(&mut self, batch: &Batch) {
         if batch.clear {
             self.entries.clear();
@@ -177,11 +177,11 @@ impl Saved {
     }
 }
 
-/// A disk that keeps batches.
+/// Durable storage for the Raft log.
 pub trait Disk {
-    /// Writes all of a batch or nothing of it, and returns when it would outlive a power cut.
+    /// Writes a batch atomically, and returns once it would survive a power failure.
     ///
     /// # Errors
-    /// Why not. Whoever gets an error must not go on: what was promised to others may be lost.
+    /// Returns the reason for a failed write. The server must then stop, because acknowledged data may be lost.
     fn write(&mut self, batch: &Batch) -> Result<(), String>;
 }

@@ -1,4 +1,4 @@
-//! Brings a server's messages to the other servers. What cannot be brought is lost, and said to be.
+//! Sends Raft messages to the other servers. Undeliverable messages are dropped and reported to the driver.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::driver::Input;
 use super::lines::{Lines, PIECE_BYTES, Talk};
 use super::rows::Message;
 
-/// Hands each message to the task of its receiver, so that a slow server holds up nobody else.
+/// Dispatches each message to a per-recipient task, so that a slow server does not delay the others.
 pub(super) async fn distribute(
     mut messages: mpsc::Receiver<Message>,
     lines: Lines,
@@ -33,7 +33,7 @@ pub(super) async fn distribute(
     }
 }
 
-/// Brings messages to one server over one long stream, and snapshots over streams of their own.
+/// Sends messages to one server over a long-lived stream, and each snapshot over a stream of its own.
 async fn bring(to: u64, mut queued: mpsc::Receiver<Message>, lines: Lines, inputs: mpsc::Sender<Input>) {
     let mut stream: Option<FrameSender> = None;
     while let Some(message) = queued.recv().await {
@@ -47,14 +47,14 @@ async fn bring(to: u64, mut queued: mpsc::Receiver<Message>, lines: Lines, input
             tokio::spawn(async move {
                 let sent = timeout(SNAPSHOT_TIME_MAX, bring_snapshot(&connection, message)).await;
                 let arrived = matches!(sent, Ok(Ok(())));
-                // Without a driver there is nobody to tell.
+                // If the driver has stopped, the result no longer matters.
                 let _ = inputs.send(Input::Snapshot { to, arrived }).await;
             });
             continue;
         }
         let talk = Talk::Message(Box::new(message));
         let sent = async {
-            // A stream of a connection that was replaced fails here, and the next message takes the new one.
+            // A stream on a replaced connection fails here; the next message opens one on the new connection.
             if stream.is_none() {
                 stream = Some(connection.open(Channel::Cluster).await?.0);
             }
@@ -82,7 +82,7 @@ async fn bring_snapshot(connection: &Connection, mut message: Message) -> Result
     }
 }
 
-/// Sends a long value in pieces, and says when it ends.
+/// Sends a large value in chunks, followed by an end marker.
 pub(super) async fn send_pieces(sender: &mut FrameSender, bytes: &[u8]) -> Result<(), FrameError> {
     for piece in bytes.chunks(PIECE_BYTES) {
         sender.send(&Talk::Piece, piece).await?;
@@ -92,14 +92,14 @@ pub(super) async fn send_pieces(sender: &mut FrameSender, bytes: &[u8]) -> Resul
 
 fn lost(to: u64, is_snapshot: bool, inputs: &mpsc::Sender<Input>) {
     let input = if is_snapshot { Input::Snapshot { to, arrived: false } } else { Input::Lost(to) };
-    // A driver that has too much to do learns it from the silence.
+    // If the driver's queue is full, Raft detects the loss from the missing reply.
     let _ = inputs.try_send(input);
 }
 
-/// Messages for one server that wait to be sent.
+/// Maximum number of queued messages per server.
 const QUEUED_MAX: usize = 256;
 
-/// A message that takes longer is of no use.
+/// Timeout for sending one message; after that the message is stale.
 const MESSAGE_TIME_MAX: Duration = Duration::from_secs(2);
 
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(60);

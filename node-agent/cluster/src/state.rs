@@ -1,4 +1,4 @@
-//! What is agreed, and the closed set of commands that change it.
+//! The replicated state, and the closed set of commands that change it.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -9,81 +9,81 @@ use super::membership::{self, Membership, Node, Role, Token};
 use super::request::{Proposal, Recent, Request, Seen};
 use crate::queue::{self, Queue};
 
-/// Everything that is agreed: the result of the first [`State::applied`] entries of the log, the same at every node.
+/// The replicated state: the result of the first [`State::applied`] entries of the Raft log, identical on every node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
-    /// Who belongs to the cluster.
+    /// The cluster's members and join tokens.
     pub membership: Membership,
-    /// Who is to be emptied.
+    /// The nodes that are being drained.
     pub drains: Drains,
-    /// What is to be run.
+    /// The job queue.
     pub queue: Queue,
     applied: u64,
     recent: Recent,
 }
 
-/// A change of what is agreed, one variant for each room.
+/// A change to the replicated state, with one variant per module.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Who belongs to the cluster.
+    /// A change to the membership.
     Membership(membership::Command),
-    /// Who is to be emptied.
+    /// The start or end of a drain.
     Drain(drain::Command),
-    /// What is to be run.
+    /// A change to the job queue.
     Queue(queue::Command),
 }
 
-/// What a command gave. It is remembered for a while, and so small.
+/// Result of a successful command. Keep it small: it is stored for deduplication.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// It was done, and there is nothing to tell.
+    /// The command succeeded and returns no data.
     Done,
-    /// Of the queue.
+    /// Result of a job queue command.
     Queue(queue::Reply),
 }
 
-/// Why a command changed nothing.
+/// Reason why a command was rejected without changing the state.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Refused {
-    /// It is about members.
+    /// A membership command was rejected.
     #[error(transparent)]
     Membership(membership::Refused),
-    /// It is about jobs.
+    /// A job queue command was rejected.
     #[error(transparent)]
     Queue(queue::Refused),
-    /// Only servers may ask for it.
-    #[error("only a server may do that, and a node only what is about itself")]
+    /// The proposer is not a Raft server, and the command does not concern the proposer itself.
+    #[error("only a server may do that; other nodes may only make changes that concern themselves")]
     NotAllowed,
-    /// The command reached the log so late that nobody can tell whether an earlier copy of it was applied.
-    #[error("it was repeated too late to tell whether it was done")]
+    /// The command reached the log too late to determine whether an earlier copy of it was applied.
+    #[error("the command was retried too late to determine whether it had already been applied")]
     Late,
 }
 
-/// What came of a command.
+/// Result of applying a command.
 pub type Outcome = Result<Reply, Refused>;
 
 impl State {
-    /// What a cluster agrees on from its start: its nodes, servers among them, and its first tokens.
+    /// Returns the initial state of a cluster with the given nodes (including its servers) and join tokens.
     #[must_use]
     pub fn founded(nodes: Vec<(NodeId, Node)>, tokens: Vec<Token>) -> State {
         let mut state = State::default();
         let command = Command::Membership(membership::Command::Found { nodes, tokens });
         let founding = Proposal { request: Request::numbered(0, 0), command };
-        // Nothing refuses the first command: there are no nodes yet.
+        // The first command cannot be rejected, because there are no nodes yet.
         let _ = state.apply(1, founding);
         state
     }
 
-    /// How many entries of the log this is the result of.
+    /// Returns the index of the last applied log entry.
     #[must_use]
     pub fn applied(&self) -> u64 {
         self.applied
     }
 
-    /// Applies the entry at `index` of the log. A repetition changes nothing and gives what the first one gave.
+    /// Applies the log entry at `index`. A duplicate proposal changes nothing and returns the original result.
     ///
     /// # Errors
-    /// Why the command changed nothing.
+    /// Returns the reason if the command is rejected; the state is then unchanged.
     pub fn apply(&mut self, index: u64, Proposal { request, command }: Proposal) -> Outcome {
         self.skip_to(index);
         let outcome = match self.recent.seen(index, &request) {
@@ -95,17 +95,18 @@ impl State {
         outcome
     }
 
-    /// Passes over an entry of the log that holds no command.
+    /// Marks a log entry that contains no command as applied.
     pub fn skip_to(&mut self, index: u64) {
-        assert!(index > self.applied, "entry {index} comes after {}", self.applied);
+        assert!(index > self.applied, "entry {index} applied out of order, after entry {}", self.applied);
         self.applied = index;
     }
 
-    /// Whether a node may ask for this: a server for everything, any other only for what is about itself.
+    /// Returns whether node `from` may propose `command`. Servers may propose anything, other nodes only commands about
+    /// themselves.
     #[must_use]
     pub fn may_propose(&self, from: NodeId, command: &Command) -> bool {
         let Some(node) = self.membership.nodes().get(&from) else {
-            // Who was forgotten may still go.
+            // A node that is no longer a member may still request its own removal.
             return matches!(command, Command::Membership(membership::Command::Remove { id }) if *id == from);
         };
         node.role == Role::Server
@@ -124,7 +125,7 @@ impl State {
             }
     }
 
-    /// What came of a request, if it is remembered.
+    /// Returns the result of a proposal, if it is still within the deduplication window.
     #[must_use]
     pub fn outcome(&self, request: &Request) -> Option<Outcome> {
         match self.recent.seen(0, request) {
@@ -151,7 +152,8 @@ impl State {
                 self.drains.apply(command);
                 Ok(Reply::Done)
             }
-            // One that leads goes on for a moment after its removal, and nobody would ever hear how the task ends.
+            // A leader keeps running briefly after its removal. If it took a task then, the task's result would never
+            // be reported.
             Command::Queue(queue::Command::Take { node, .. }) if self.membership.gone().contains(&node) => {
                 Err(Refused::Membership(membership::Refused::UnknownNode))
             }

@@ -1,4 +1,4 @@
-//! The log on disk: one file, one durable transaction for each batch.
+//! The Raft log on disk: one redb file, with one durable transaction per batch.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -11,42 +11,43 @@ use transport::wire;
 
 use super::rows::{Batch, Disk, Entry, Hard, Saved};
 
-/// A server's log.
+/// A server's on-disk Raft log.
 #[derive(Debug)]
 pub struct Storage {
     database: Database,
 }
 
-/// Why a log cannot be made or opened.
+/// Error creating or opening the Raft log.
 #[derive(Debug, Error)]
 pub enum StorageError {
-    /// A server that lost its log must not vote again: it may have promised what it has forgotten.
-    #[error("{} is gone: a server without its log cannot return; remove it and join again", path.display())]
+    /// The log file is missing. The server must not vote again, because it has forgotten its votes and
+    /// acknowledgements.
+    #[error("{} is missing: a server cannot rejoin without its Raft log; remove this node and join again", path.display())]
     Gone {
-        /// Where it should be.
+        /// Expected path of the log file.
         path: PathBuf,
     },
-    /// There is one already.
-    #[error("{} is there already", path.display())]
+    /// The log file already exists.
+    #[error("{} already exists", path.display())]
     Exists {
-        /// The file of the log.
+        /// Path of the log file.
         path: PathBuf,
     },
-    /// It is damaged, in use, or the disk fails.
+    /// The log file is corrupt or in use, or the disk is failing.
     #[error("cannot use {}: {reason}", path.display())]
     Unusable {
-        /// The file of the log.
+        /// Path of the log file.
         path: PathBuf,
-        /// What opening or reading it said.
+        /// The error from opening or reading the file.
         reason: String,
     },
 }
 
 impl Storage {
-    /// Makes the log of a new server, with this on it.
+    /// Creates the log of a new server and writes the batch `first` to it.
     ///
     /// # Errors
-    /// [`StorageError::Exists`] and [`StorageError::Unusable`].
+    /// [`StorageError::Exists`] if the file exists, [`StorageError::Unusable`] if it cannot be written.
     pub fn create(path: &Path, first: &Batch) -> Result<Storage, StorageError> {
         if path.exists() {
             return Err(StorageError::Exists { path: path.to_owned() });
@@ -61,7 +62,8 @@ impl Storage {
     /// Opens the log of a server and reads all of it.
     ///
     /// # Errors
-    /// [`StorageError::Gone`] and [`StorageError::Unusable`].
+    /// [`StorageError::Missing`] if the file does not exist, [`StorageError::Unusable`] if it cannot be read or is
+    /// corrupt.
     pub fn open(path: &Path) -> Result<(Storage, Saved), StorageError> {
         if !path.exists() {
             return Err(StorageError::Gone { path: path.to_owned() });
@@ -69,16 +71,16 @@ impl Storage {
         let unusable =
             |error: io::Error| StorageError::Unusable { path: path.to_owned(), reason: error.to_string() };
         forget_what_was_not_written(path).map_err(unusable)?;
-        // The crate trusts some numbers of a damaged file before it has checked them.
+        // redb can panic on a corrupt file, because it uses some values before validating them.
         panic::catch_unwind(|| Storage::read_from(path))
             .unwrap_or_else(|_| Err(StorageError::Unusable { path: path.to_owned(), reason: DAMAGED.into() }))
     }
 
     fn read_from(path: &Path) -> Result<(Storage, Saved), StorageError> {
         let unusable = |reason: String| StorageError::Unusable { path: path.to_owned(), reason };
-        // What a crash has torn is cut off here; it was promised to nobody.
+        // Opening rolls back a write torn by a crash. That is safe: the write was never acknowledged.
         let mut database = Database::open(path).map_err(|error| unusable(error.to_string()))?;
-        // Anything else is damage, and a repair would forget what was promised.
+        // Any other inconsistency is corruption, and repairing it would lose acknowledged data.
         if !database.check_integrity().map_err(|error| unusable(error.to_string()))? {
             return Err(unusable(DAMAGED.into()));
         }
@@ -115,8 +117,8 @@ impl Storage {
             wire::encode(value, &mut bytes).map(|()| bytes).map_err(unencodable)
         };
         let mut writing = self.database.begin_write()?;
-        // Otherwise a damaged page of the last batch is taken for a torn write after a crash, and that batch, which was
-        // promised, is forgotten without a word.
+        // Without two-phase commit, a corrupt page in the last batch looks like a torn write after a crash, and that
+        // batch would be silently discarded although it was acknowledged.
         writing.set_two_phase_commit(true);
         writing
             .set_durability(Durability::Immediate)
@@ -161,15 +163,16 @@ impl Disk for Storage {
     }
 }
 
-/// After a failed write the kernel may still show what never got to the disk, and does not write it again. A server that
-/// reads it would promise what the next power cut takes away. The write may have been that of an agent that has ended since.
+/// Syncs the file and drops it from the page cache. After a failed write, possibly by an earlier agent, the cache may
+/// hold data that never reached the disk and will not be written again. A server that read it would acknowledge data
+/// that the next power failure destroys.
 fn forget_what_was_not_written(path: &Path) -> io::Result<()> {
     let file = File::open(path)?;
     file.sync_all()?;
     Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
 }
 
-const DAMAGED: &str = "it is damaged; remove this node (homing node revoke) and let it join again";
+const DAMAGED: &str = "the file is corrupt; remove this node (homing node revoke) and let it join again";
 
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");

@@ -1,4 +1,4 @@
-//! What another agent says about agreement on a stream that it opened, and what it is answered.
+//! Serves the consensus streams that other agents open: Raft messages, proposals and subscriptions to the log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use super::rows::Message;
 use super::send::send_pieces;
 use super::state::{Command, Refused, State};
 
-/// What a server needs to answer others.
+/// The handles that a Raft server needs to serve other nodes.
 #[derive(Clone, Debug)]
 pub(super) struct Desk {
     pub(super) handle: Handle,
@@ -28,7 +28,7 @@ pub(super) struct Desk {
     pub(super) agreed: broadcast::Sender<Arc<Agreed>>,
 }
 
-/// Answers one stream that node `from` opened; `desk` is none at a node that is no server.
+/// Serves one stream opened by node `from`. `server` is `None` if this node is not a Raft server.
 pub(super) async fn serve(
     from: NodeId,
     mut sender: FrameSender,
@@ -39,11 +39,11 @@ pub(super) async fn serve(
         return sender.reset(CODE_DONE);
     };
     let Some(desk) = desk else {
-        // Whoever asks tries another node.
+        // The client then tries another node.
         let _ = sender.send(&Talk::NoServer, &[]).await;
         return sender.finish();
     };
-    // A stream that breaks is opened again by whoever needs it.
+    // Errors are ignored: the peer reopens a broken stream if it still needs it.
     let _ = match first {
         Talk::Message(message) => desk.hear(from, *message, sender, receiver).await,
         Talk::Propose(proposal) => {
@@ -65,20 +65,20 @@ impl Desk {
         self.handle.state().borrow().clone()
     }
 
-    /// How agreement is here; `None` if nobody takes part any more.
+    /// Returns this server's Raft status, or `None` if its Raft driver is not running.
     pub(super) async fn status(&self) -> Option<Status> {
         let (reply, status) = oneshot::channel();
         self.inputs.send(Input::Status(reply)).await.ok()?;
         status.await.ok()
     }
 
-    /// Whether this server would hear of something new: its log can be written, and there is a leader that it hears.
+    /// Returns whether this server would learn of new commits: its log is writable and it is in contact with a leader.
     async fn hears(&self) -> bool {
         let status = timeout(STATUS_MAX, self.status()).await;
         status.ok().flatten().is_some_and(|status| status.alive.contains(&status.leader))
     }
 
-    /// Waits until a node has no part in the log any more; false if that takes too long.
+    /// Waits until node `id` is no longer in the Raft configuration. Returns false on timeout.
     pub(super) async fn sees_out(&self, id: NodeId, limit: Duration) -> bool {
         let is_out = async {
             while self.status().await.is_none_or(|status| status.conf.names(log_number(id))) {
@@ -96,7 +96,8 @@ impl Desk {
         mut receiver: FrameReceiver,
     ) -> Result<(), FrameError> {
         let mut message = first;
-        // One that is no server can still have a part in the log, while it retires; any other could only take room here.
+        // A retiring server has lost its role but may still be in the Raft configuration. Any other non-server would
+        // only use up resources.
         let role = self.state().membership.nodes().get(&from).map(|node| node.role);
         if role == Some(Role::Node)
             && !self.status().await.is_some_and(|status| status.conf.names(log_number(from)))
@@ -137,7 +138,7 @@ impl Desk {
         if let Command::Membership(membership::Command::Remove { id }) = &command
             && !self.sees_out(*id, OUT_MAX).await
         {
-            return Talk::NoQuorum("no other server has taken its place yet".into());
+            return Talk::NoQuorum("no other server has replaced it yet".into());
         }
         match self.handle.propose_as(request, command).await {
             Ok(reply) => Talk::Done(Ok(reply)),
@@ -147,7 +148,7 @@ impl Desk {
         }
     }
 
-    /// Tells all that is agreed, and then what is more.
+    /// Sends the whole replicated state to a subscriber, and then each newly committed entry.
     async fn feed(&self, from: NodeId, mut sender: FrameSender) -> Result<(), FrameError> {
         let known_gone = |state: &State| state.membership.gone().contains(&from);
         'anew: loop {
@@ -165,7 +166,7 @@ impl Desk {
             loop {
                 let Ok(next) = timeout(SILENCE_MAX, agreed.recv()).await else {
                     if !self.hears().await {
-                        // Another server may know more.
+                        // Close the stream, so that the subscriber tries another server, which may be more up to date.
                         sender.finish();
                         return Ok(());
                     }
@@ -181,7 +182,7 @@ impl Desk {
                         let proposal = next.proposal.clone().map(Box::new);
                         sender.send(&Talk::Entry(told, proposal), &[]).await?;
                     }
-                    // It is too slow, or this server got a snapshot itself.
+                    // The subscriber is too slow, or this server has installed a snapshot: send the whole state again.
                     Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => continue 'anew,
                     Err(broadcast::error::RecvError::Closed) => return Ok(()),
                 }
@@ -190,7 +191,7 @@ impl Desk {
     }
 }
 
-/// Receives what [`send_pieces`] sent.
+/// Receives a value sent by [`send_chunks`].
 pub(super) async fn receive_pieces(receiver: &mut FrameReceiver) -> Result<Vec<u8>, FrameError> {
     let mut all = Vec::new();
     loop {
@@ -204,18 +205,18 @@ pub(super) async fn receive_pieces(receiver: &mut FrameReceiver) -> Result<Vec<u
     }
 }
 
-/// For a server that retires to be replaced; whoever asked for its removal asks again.
+/// Time to wait for a retiring server to be replaced. After that the requester retries the removal.
 const OUT_MAX: Duration = Duration::from_secs(2);
 
 const OUT_LOOK: Duration = Duration::from_millis(50);
 
-/// After this time without anything new a server sees whether it would have heard of it.
+/// Time without a new commit after which a server checks that it is still in contact with a leader.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// A driver that lives answers in less.
+/// Timeout for a status request to the Raft driver; a healthy driver replies sooner.
 const STATUS_MAX: Duration = Duration::from_secs(2);
 
-/// Whoever opens a stream says at once what it is for.
+/// Timeout for the first frame on a new stream, which states the stream's purpose.
 const FIRST_MAX: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

@@ -5,12 +5,13 @@ use super::state::{Command, Refused};
 use super::world::{Faults, World, node_id};
 use super::{Reply, membership};
 
-/// Seeds of a random test: a few hundred, or many more for a release.
+/// Returns the number of seeds for a randomized test: a few hundred, or many more for a release.
 fn seeds() -> u64 {
     if env::var("HOMING_FULL").is_ok_and(|full| full == "1") { 20_000 } else { 200 }
 }
 
-/// Lets random things happen to a cluster for a while, heals it, and sees that nothing was lost, doubled or forked.
+/// Injects random faults into a cluster, heals it, and checks that no command was lost or applied twice and no log
+/// diverged.
 fn rough(seed: u64, servers: u64, changes: bool) {
     let mut world = World::of(seed, servers);
     let mut next_server = servers + 1;
@@ -53,7 +54,7 @@ fn rough(seed: u64, servers: u64, changes: bool) {
     let leader = world.leader().unwrap();
     let nodes = world.core(leader).state().membership.nodes().len();
     let admitted = world.observer.outcomes().len();
-    assert!(nodes <= admitted + 1, "{nodes} nodes of {admitted} commands");
+    assert!(nodes <= admitted + 1, "{nodes} nodes were admitted by only {admitted} commands");
 }
 
 #[test]
@@ -100,7 +101,7 @@ fn a_dead_leader_is_replaced_within_its_time() {
         world.crash(dead);
         let began = world.now_ms;
         world.admit_one();
-        world.until(10_000, "another leader", |world| world.leader().is_some() && world.waits() == 0);
+        world.until(10_000, "a new leader is elected", |world| world.leader().is_some() && world.waits() == 0);
         assert!(world.now_ms - began < 5_000, "{} ms", world.now_ms - began);
         world.start(dead);
         world.settle();
@@ -117,7 +118,7 @@ fn without_a_majority_nothing_is_agreed_and_it_goes_on_afterwards() {
     let request = world.admit_one();
     world.pass(30_000);
     assert_eq!(world.observer.outcomes().get(&request), None);
-    // Who cannot reach a majority leads no more, and says so.
+    // A leader that cannot reach a quorum steps down.
     assert_eq!(world.leader(), None, "{}", world.describe());
     world.heal();
     world.settle();
@@ -135,7 +136,7 @@ fn a_leader_that_is_cut_off_steps_down_and_learns_what_was_agreed_without_it() {
     for _ in 0..5 {
         world.admit_one();
     }
-    world.until(10_000, "agreed", |world| world.waits() == 0);
+    world.until(10_000, "all commands are committed", |world| world.waits() == 0);
     world.cut.clear();
     world.settle();
 }
@@ -143,22 +144,22 @@ fn a_leader_that_is_cut_off_steps_down_and_learns_what_was_agreed_without_it() {
 #[test]
 fn a_joiner_after_compaction_gets_a_snapshot_with_the_state() {
     let mut world = World::of(3, 3);
-    // More entries than stay in the log; the same few commands are repeated under new requests.
+    // Commit more entries than compaction keeps, by repeating one command under new proposal IDs.
     for _ in 0..1500 {
         world.command(Command::Drain(super::drain::Command::Stop { node: node_id(1) }));
     }
-    world.until(600_000, "agreed", |world| world.waits() == 0);
+    world.until(600_000, "all commands are committed", |world| world.waits() == 0);
     let before = world.snapshots;
     let leader = world.leader().unwrap();
     assert!(world.core(leader).status().first > 500, "{:?}", world.core(leader));
     world.join(4);
     world.settle();
-    world.until(10_000, "it has the state", |world| {
+    world.until(10_000, "the new server has the leader's state", |world| {
         let leader = world.leader().unwrap();
         world.core(4).state() == world.core(leader).state()
     });
     assert!(world.snapshots > before);
-    // It survives a restart with what the snapshot brought.
+    // The state from the snapshot survives a restart.
     world.crash(4);
     world.start(4);
     world.settle();
@@ -170,7 +171,7 @@ fn a_server_that_was_removed_disturbs_nobody() {
     let leader = world.leader().unwrap();
     let victim = world.members().find(|id| *id != leader).unwrap();
     world.remove(victim);
-    world.until(20_000, "it is out", |world| {
+    world.until(20_000, "the removed server leaves the Raft configuration", |world| {
         world.leader().is_some_and(|leader| !world.core(leader).status().conf.names(victim))
     });
     let term = world.core(world.leader().unwrap()).status().term;
@@ -185,7 +186,7 @@ fn a_leader_can_be_removed() {
     let mut world = World::of(5, 4);
     let victim = world.leader().unwrap();
     world.remove(victim);
-    world.until(60_000, "another leads and it is out", |world| {
+    world.until(60_000, "another server is leader and the old one has left the Raft configuration", |world| {
         world
             .leader()
             .is_some_and(|leader| leader != victim && !world.core(leader).status().conf.names(victim))
@@ -199,13 +200,13 @@ fn the_only_voter_hands_over_and_goes() {
     let mut world = World::of(8, 2);
     let victim = world.leader().unwrap();
     world.command(Command::Membership(membership::Command::Retire { id: node_id(victim) }));
-    world.until(20_000, "the other one leads and votes alone", |world| {
+    world.until(20_000, "the other server is leader and the only voter", |world| {
         world
             .leader()
             .is_some_and(|leader| leader != victim && world.core(leader).status().conf.voters == [leader])
     });
     let leader = world.leader().unwrap();
-    world.until(5_000, "it has no part any more", |world| !world.core(leader).status().conf.names(victim));
+    world.until(5_000, "the retired server leaves the Raft configuration", |world| !world.core(leader).status().conf.names(victim));
     world.remove(victim);
     world.admit_one();
     world.settle();
@@ -217,7 +218,7 @@ fn a_dead_server_is_replaced() {
     let leader = world.leader().unwrap();
     let dead = *world.core(leader).status().conf.voters.iter().find(|id| **id != leader).unwrap();
     world.crash(dead);
-    world.until(60_000, "the server that followed votes instead", |world| {
+    world.until(60_000, "the learner replaces the dead voter", |world| {
         world.leader().is_some_and(|leader| {
             let conf = world.core(leader).status().conf;
             conf.voters.len() == 3 && !conf.voters.contains(&dead) && conf.voters_outgoing.is_empty()
@@ -225,20 +226,20 @@ fn a_dead_server_is_replaced() {
     });
     world.remove(dead);
     world.join(7);
-    world.until(60_000, "the new one follows", |world| {
+    world.until(60_000, "the new server is a learner", |world| {
         world.leader().is_some_and(|leader| world.core(leader).status().conf.learners == [7])
     });
 }
 
-/// The entry that ends a change of several voters has no data. Whoever passes over entries without data first stays
-/// between two sets of voters for ever.
+/// The entry that ends a joint configuration has no data. A server that skipped empty entries before checking their
+/// type would stay in the joint configuration forever.
 #[test]
 fn a_change_of_several_voters_ends() {
     for seed in 0..20 {
         let mut world = World::new(seed);
         world.join(2);
         world.join(3);
-        world.until(60_000, "three vote", |world| {
+        world.until(60_000, "there are three voters", |world| {
             world.servers.keys().all(|id| {
                 let conf = world.core(*id).status().conf;
                 conf.voters.len() == 3 && conf.voters_outgoing.is_empty()
@@ -247,7 +248,7 @@ fn a_change_of_several_voters_ends() {
     }
 }
 
-/// The leader that began such a change crashes at any moment of it: its successor ends it.
+/// The leader crashes at varying points of a joint configuration change, and its successor completes the change.
 #[test]
 fn a_change_of_several_voters_ends_without_the_leader_that_began_it() {
     for delay in 0..40 {
@@ -258,7 +259,7 @@ fn a_change_of_several_voters_ends_without_the_leader_that_began_it() {
         world.remove(victim);
         world.pass(100 + delay * 25);
         world.crash(old);
-        world.until(60_000, "the spare votes and the change is over", |world| {
+        world.until(60_000, "the learner is a voter and the joint configuration has ended", |world| {
             world.leader().is_some_and(|leader| {
                 let conf = world.core(leader).status().conf;
                 conf.voters.contains(&spare) && !conf.names(victim) && conf.voters_outgoing.is_empty()
@@ -289,7 +290,7 @@ fn a_command_that_is_refused_is_refused_everywhere() {
     let mut world = World::of(9, 3);
     let unknown = membership::Command::RevokeToken { id: [99; 4] };
     let request = world.command(Command::Membership(unknown));
-    world.until(10_000, "it has an outcome", |world| world.waits() == 0);
+    world.until(10_000, "the command has an outcome", |world| world.waits() == 0);
     let refused = Refused::Membership(membership::Refused::UnknownToken);
     assert_eq!(world.observer.outcomes()[&request], Err(refused));
 }

@@ -1,8 +1,8 @@
-//! A cluster of servers in one thread and in virtual time, for tests: the same seed gives the same run.
+//! Deterministic simulation of a Raft cluster for tests, single-threaded and in virtual time.
 //!
-//! Messages are lost, delayed, reordered and doubled; servers crash at any message and come back with what their disks
-//! kept; disks fail with or without having written; the network is cut. An [`Observer`] looks at everything that comes out
-//! of them. Clients repeat each command, at any server, until its outcome is seen.
+//! Messages are lost, delayed, reordered and duplicated; servers crash at any message and restart from their disks;
+//! disk writes fail with or without taking effect; the network is partitioned. An [`Observer`] checks all output of the
+//! servers. Clients retry each command, at any server, until they see its outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use super::request::{Proposal, Request};
 use super::rows::{Batch, Disk, Message, Saved};
 use super::state::{Command, State};
 
-/// The cluster, the network between, and what has been seen of them.
+/// The simulated Raft servers, their network and the observer that checks them.
 pub(super) struct World {
     random: Random,
     pub(super) now_ms: u64,
@@ -24,7 +24,7 @@ pub(super) struct World {
     on_the_way: BTreeMap<(u64, u64), Message>,
     sent: u64,
     pub(super) faults: Faults,
-    /// Servers that hear nobody outside.
+    /// Servers that are partitioned from the rest.
     pub(super) cut: BTreeSet<u64>,
     pub(super) observer: Observer,
     waiting: BTreeMap<Request, (Command, u64)>,
@@ -32,7 +32,7 @@ pub(super) struct World {
     pub(super) snapshots: u64,
 }
 
-/// What the network and the disks do to messages and writes, per mille.
+/// Fault injection settings. Probabilities are per mille.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Faults {
     pub(super) lost: u64,
@@ -41,16 +41,16 @@ pub(super) struct Faults {
     pub(super) write_fails: u64,
 }
 
-/// One server.
+/// A simulated Raft server.
 pub(super) struct Server {
-    /// None while it is down.
+    /// Raft state machine; `None` while the server is down.
     pub(super) core: Option<Core>,
     pub(super) disk: Plate,
     next_tick_ms: u64,
     starts: u64,
 }
 
-/// A disk that outlives its server.
+/// A simulated disk, which survives crashes of its server.
 pub(super) struct Plate {
     saved: Saved,
     random: Random,
@@ -60,7 +60,7 @@ pub(super) struct Plate {
 impl Disk for Plate {
     fn write(&mut self, batch: &Batch) -> Result<(), String> {
         if self.random.chance(self.write_fails) {
-            // It may have been written or not; nobody knows but the disk.
+            // A failed write may or may not have reached the disk.
             if self.random.chance(500) {
                 self.saved.write(batch);
             }
@@ -108,11 +108,11 @@ fn token(number: u32, role: Role) -> Token {
     Token { record, role }
 }
 
-/// Tokens below this make servers, those above plain nodes.
+/// Tokens numbered below this admit servers; the others admit plain nodes.
 const SERVER_TOKENS: u32 = 32;
 
 impl World {
-    /// A cluster whose first server is number 1.
+    /// Creates a cluster with a single server, whose ID is 1.
     pub(super) fn new(seed: u64) -> World {
         let tokens = (0..1024)
             .map(|number| token(number, if number < SERVER_TOKENS { Role::Server } else { Role::Node }));
@@ -137,7 +137,7 @@ impl World {
         world
     }
 
-    /// A cluster of this many servers that all vote or follow.
+    /// Creates a cluster of `servers` servers and runs it until each is a voter or a learner.
     pub(super) fn of(seed: u64, servers: u64) -> World {
         let mut world = World::new(seed);
         (2..=servers).for_each(|id| world.join(id));
@@ -146,7 +146,7 @@ impl World {
             3 | 4 => 3,
             _ => 5,
         };
-        world.until(60_000, "all servers are in", |world| {
+        world.until(60_000, "all servers are voters or learners", |world| {
             world.waiting.is_empty()
                 && world.leader().is_some_and(|leader| {
                     let status = world.core(leader).status();
@@ -155,7 +155,7 @@ impl World {
                         && status.conf.voters.len() + status.conf.learners.len() == world.servers.len()
                 })
         });
-        // So that everybody, and not the leader alone, knows that the voters' change is over.
+        // Let the followers, too, learn that the configuration change has ended.
         world.pass(1_000);
         world
     }
@@ -175,12 +175,12 @@ impl World {
         self.add(id, Saved::nothing());
     }
 
-    /// Proposes that a server leaves for good. It is not told, and goes on as if nothing were.
+    /// Proposes the permanent removal of a server. The server is not notified and keeps running.
     pub(super) fn remove(&mut self, id: u64) {
         self.command(Command::Membership(membership::Command::Remove { id: node_id(id) }));
     }
 
-    /// Admits a plain node: a command that would be refused if it were applied twice.
+    /// Proposes admitting a plain node. This command would be rejected if it were applied twice.
     pub(super) fn admit_one(&mut self) -> Request {
         let number = u64::try_from(self.commands).unwrap() + 1000;
         let token = (SERVER_TOKENS + u32::try_from(self.commands).unwrap()).to_le_bytes();
@@ -200,7 +200,7 @@ impl World {
         let now = self.now_ms;
         let Some(server) = self.servers.get_mut(&id) else { return };
         server.starts += 1;
-        // Another one each time, and no chance inside of the crate: the same seed gives the same run.
+        // Use a different fixed timeout for each start. The raft crate's own randomness would make runs irreproducible.
         let election_ticks = 10 + usize::try_from((id * 7 + server.starts * 3) % 10).unwrap();
         let pace = Pace { election_ticks, election_ticks_max: election_ticks + 1 };
         let core = Core::open(id, &server.disk.saved, pace).unwrap();
@@ -217,10 +217,10 @@ impl World {
     }
 
     pub(super) fn core(&self, id: u64) -> &Core {
-        self.servers[&id].core.as_ref().expect("it runs")
+        self.servers[&id].core.as_ref().expect("the server is running")
     }
 
-    /// The leader of the latest term, if it runs.
+    /// Returns the running leader with the highest term, if any.
     pub(super) fn leader(&self) -> Option<u64> {
         let leaders = self.servers.iter().filter_map(|(id, server)| {
             let core = server.core.as_ref()?;
@@ -233,21 +233,21 @@ impl World {
         self.waiting.len()
     }
 
-    /// Lets time pass until this holds.
+    /// Advances time until `condition` holds, and panics after `limit_ms`.
     pub(super) fn until(&mut self, limit_ms: u64, what: &str, mut holds: impl FnMut(&World) -> bool) {
         let end = self.now_ms + limit_ms;
         while !holds(self) {
-            assert!(self.now_ms < end, "not within {limit_ms} ms: {what}; {}", self.describe());
+            assert!(self.now_ms < end, "timed out after {limit_ms} ms waiting until {what}; {}", self.describe());
             self.pass(10);
         }
     }
 
     pub(super) fn describe(&self) -> String {
         let states = self.servers.values().map(|server| format!("{:?}", server.core));
-        format!("{} wait, {}", self.waiting.len(), states.collect::<Vec<_>>().join("\n"))
+        format!("{} pending commands, {}", self.waiting.len(), states.collect::<Vec<_>>().join("\n"))
     }
 
-    /// Lets time pass.
+    /// Advances virtual time by `ms`, delivering messages and ticks.
     pub(super) fn pass(&mut self, ms: u64) {
         let end = self.now_ms + ms;
         loop {
@@ -317,7 +317,7 @@ impl World {
         server.disk.write_fails = self.faults.write_fails;
         let Some(core) = server.core.as_mut() else { return };
         let Ok(out) = core.ready(&mut server.disk) else {
-            // A server that cannot write stops; somebody starts it anew later.
+            // A server that cannot write stops; the test restarts it later.
             server.core = None;
             return;
         };
@@ -350,7 +350,7 @@ impl World {
         &mut self.random
     }
 
-    /// Ends all faults and starts whoever is down.
+    /// Disables all faults and restarts the servers that are down.
     pub(super) fn heal(&mut self) {
         self.faults = Faults::default();
         self.cut.clear();
@@ -361,17 +361,18 @@ impl World {
         }
     }
 
-    /// Waits until every command has its outcome and all servers that belong to the cluster have the same state.
+    /// Waits until all commands have completed and all member servers have the same state, and asserts that every
+    /// command succeeded.
     pub(super) fn settle(&mut self) {
         self.agree();
         for (request, outcome) in self.observer.outcomes() {
-            assert!(outcome.is_ok(), "{request:?} gave {outcome:?}");
+            assert!(outcome.is_ok(), "{request:?} failed: {outcome:?}");
         }
     }
 
-    /// The same where commands may be refused.
+    /// Waits until all commands have completed or been rejected and all member servers have the same state.
     pub(super) fn agree(&mut self) {
-        self.until(120_000, "every command is done everywhere", |world| {
+        self.until(120_000, "every command is applied on every server", |world| {
             let states: Vec<&State> =
                 world.members().filter_map(|id| Some(world.servers[&id].core.as_ref()?.state())).collect();
             world.leader().is_some()
@@ -380,7 +381,7 @@ impl World {
         });
     }
 
-    /// The servers that belong to the cluster, as the leader knows it.
+    /// Returns the servers in the leader's copy of the membership.
     pub(super) fn members(&self) -> impl Iterator<Item = u64> {
         let leader = self.leader();
         let servers = leader.map(|leader| self.core(leader).state().membership.servers());

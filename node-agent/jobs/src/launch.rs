@@ -1,4 +1,4 @@
-//! All that a job's parent has to know: one attempt of one task.
+//! The launch description that a job's parent needs to start one attempt of one task.
 
 use std::path::{Path, PathBuf};
 
@@ -6,31 +6,31 @@ use cluster::queue::{Bytes, End, Job, Owner, ProgramSpec, Setting, TaskId};
 use machine::exit::{ExitCode, Failure};
 use serde::{Deserialize, Serialize};
 
-/// One attempt of one task, as its home starts it.
+/// Everything that a home node needs to start one attempt of one task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Launch {
-    /// Which task.
+    /// ID of the task.
     pub task: TaskId,
-    /// Which attempt of it.
+    /// Attempt number, counted from 0.
     pub attempt: u32,
-    /// When its job was submitted: tells it from one of the same number in another cluster.
+    /// Submission time of the job, which distinguishes it from a job with the same number in another cluster.
     pub submitted_unix_ms: u64,
-    /// As whom it runs.
+    /// The user that the program runs as.
     pub owner: Owner,
     /// The program and its arguments.
     pub command: Vec<Bytes>,
-    /// In which surroundings.
+    /// Working directory, environment, standard streams and limits.
     pub setting: Setting,
-    /// For how long it may run.
+    /// Maximum run time of the attempt.
     pub time_limit_ms: Option<u64>,
-    /// The agent's socket, to tell it of the end.
+    /// Path of the agent's socket, for notifying it when the attempt starts or ends.
     pub agent: PathBuf,
-    /// Where wardens say what they have lost.
+    /// The wardens' directory, where lost processes are reported.
     pub wardens: PathBuf,
 }
 
 impl Launch {
-    /// What becomes of a task of `job` in its attempt `attempt`.
+    /// Builds the launch description for attempt `attempt` of task `index` of `job`.
     #[must_use]
     pub fn of(job: &Job, index: u32, attempt: u32, agent: &Path, wardens: &Path) -> Launch {
         let spec = &job.spec;
@@ -69,7 +69,7 @@ impl Launch {
     }
 }
 
-/// A failure to start, as the queue remembers it.
+/// Converts a failure to start into the result that the queue stores.
 #[must_use]
 pub fn not_started(failure: &Failure) -> End {
     let code = match failure.code {
@@ -86,7 +86,7 @@ pub fn differs_by_task(path: &[u8]) -> bool {
     fill(path, TaskId { job: 0, index: 0 }) != fill(path, TaskId { job: 0, index: 1 })
 }
 
-/// Puts the job's number for `%j` and the index for `%a`, as Slurm does.
+/// Expands `%j` to the job number and `%a` to the array index, as Slurm does.
 #[must_use]
 pub fn fill(path: &[u8], task: TaskId) -> Bytes {
     let mut filled = Vec::with_capacity(path.len());
@@ -107,19 +107,19 @@ pub fn fill(path: &[u8], task: TaskId) -> Bytes {
     filled
 }
 
-/// A program's own job number.
+/// Environment variable that holds the job number.
 pub const JOB_VARIABLE: &str = "HOMING_JOB";
 
-/// Its index in the array.
+/// Environment variable that holds the task's array index.
 pub const INDEX_VARIABLE: &str = "HOMING_TASK";
 
-/// Its attempt, from 0.
+/// Environment variable that holds the attempt number, counted from 0.
 pub const ATTEMPT_VARIABLE: &str = "HOMING_ATTEMPT";
 
-/// The number of cores that it has reserved.
+/// Environment variable that holds the number of reserved cores.
 pub const CPUS_VARIABLE: &str = "HOMING_CPUS";
 
-/// Characters of a reason that go into the record.
+/// Maximum length of a recorded failure reason, in characters.
 const REASON_CHARS_MAX: usize = 1000;
 
 #[cfg(test)]

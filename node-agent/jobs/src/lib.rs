@@ -1,10 +1,11 @@
-//! The tasks of submitted jobs at their home: where there is room for one, how it is started, and what comes of it.
+//! Runs the tasks of submitted jobs at their home: finds capacity for a task, starts it, and records its result.
 //!
-//! A submitted job has nobody who waits for it, so each attempt of a task gets a small [parent] of its own, which outlives
-//! agents and writes its status into a [record]. Below it a process [becomes the program](program). An agent
-//! [tends](tend) each attempt by what the record and the cluster's queue say.
+//! No process waits for a submitted job, so each attempt of a task gets its own small [parent] process, which outlives
+//! agents and writes the exit status to a [record]. A child of that parent [executes the program](program). The agent
+//! [reconciles](reconcile) each attempt, based on the record and the cluster's queue.
 //!
-//! Nothing here knows an agent or the command line: whoever has news of a task is told by what he hands in.
+//! This crate does not depend on the agent or the command line: it reports task updates through callbacks that the
+//! caller passes in.
 #![forbid(unsafe_code)]
 
 use cluster::queue::Command;
@@ -25,10 +26,10 @@ pub mod step;
 pub mod tend;
 pub mod tree;
 
-/// Changes the queue; afterwards this node knows it.
+/// Proposes a queue command and waits until this node has applied it.
 ///
 /// # Errors
-/// As [`Handle::propose_and_see`].
+/// Returns the errors of [`Handle::propose_and_wait_applied`].
 pub async fn propose(handle: &Handle, command: Command) -> Result<(), ProposeError> {
     let request = handle.request().await?;
     handle.propose_and_see(request, ClusterCommand::Queue(command)).await.map(drop)

@@ -1,4 +1,4 @@
-//! The resource limits of processes: those that a job has from whoever submits it.
+//! Reads and applies the resource limits that a job inherits from the submitting process.
 
 use std::fs;
 use std::io;
@@ -6,7 +6,7 @@ use std::io;
 use cluster::queue::ResourceLimit;
 use rustix::process::{Resource, Rlimit};
 
-/// The resource limits of a process, as far as they can be read.
+/// Returns the resource limits of a process that can be read.
 #[must_use]
 pub fn of(pid: u32) -> Vec<ResourceLimit> {
     parse(&fs::read_to_string(format!("/proc/{pid}/limits")).unwrap_or_default())
@@ -25,7 +25,8 @@ fn parse(text: &str) -> Vec<ResourceLimit> {
     named.collect()
 }
 
-/// Sets a limit as far as it can be had: the owner's may be greater than what this machine allows.
+/// Sets a limit, clamped to this process's hard limit if necessary: the owner's limit may exceed what this machine
+/// allows.
 pub(super) fn set(limit: &ResourceLimit) -> io::Result<()> {
     let Some((resource, _)) = RESOURCES.get(usize::try_from(limit.resource).unwrap_or(usize::MAX)) else {
         return Ok(());
@@ -43,7 +44,7 @@ pub(super) fn set(limit: &ResourceLimit) -> io::Result<()> {
     }
 }
 
-/// The limits of setrlimit(2) by the kernel's numbers, with their names in `/proc/PID/limits`.
+/// The setrlimit(2) resources in the order of their kernel numbers, with their names in `/proc/PID/limits`.
 const RESOURCES: [(Resource, &str); 16] = [
     (Resource::Cpu, "Max cpu time"),
     (Resource::Fsize, "Max file size"),

@@ -1,8 +1,8 @@
-//! The output of a job, as its parent keeps it: files of fixed length, of which the oldest go first.
+//! Stores a job's output in fixed-size files, of which the oldest are removed first.
 //!
-//! A byte is named by its number since the job's start, so that whoever reads on is not misled when old files go.
-//! The agent can discard output while the parent writes. It then records the number of the first byte that
-//! is still valid, in a symbolic link, which needs no block of a full disk.
+//! Bytes are addressed by their offset since the start of the job, so a reader's position stays valid when old files
+//! are removed. The agent can discard output while the parent writes. It then records the first valid offset in a
+//! symbolic link, which needs no free block on a full disk.
 
 use std::fmt::Display;
 use std::fs::{self, File, OpenOptions};
@@ -16,7 +16,7 @@ mod segment;
 
 pub(crate) use segment::Segment;
 
-/// Which output.
+/// One of a job's two output streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Stream {
     /// Standard output.
@@ -26,7 +26,7 @@ pub enum Stream {
 }
 
 impl Stream {
-    /// Both.
+    /// Both output streams.
     pub const ALL: [Stream; 2] = [Stream::Out, Stream::Err];
 
     fn file(self, dir: &Path, extension: impl Display) -> PathBuf {
@@ -37,7 +37,7 @@ impl Stream {
         dir.join(format!("{name}.{extension}"))
     }
 
-    /// Returns the number of the first byte that was not discarded.
+    /// Returns the offset of the first byte that was not discarded.
     fn first_kept(self, dir: &Path) -> io::Result<u64> {
         match fs::read_link(self.file(dir, FIRST_KEPT)) {
             Ok(number) => number.to_string_lossy().parse().map_err(io::Error::other),
@@ -47,25 +47,25 @@ impl Stream {
     }
 }
 
-/// Writes one output down.
+/// Writes one output stream to its files.
 #[derive(Debug)]
 pub struct Keeper {
     dir: PathBuf,
     stream: Stream,
     end: u64,
     file: Option<File>,
-    /// What the disk did not take.
+    /// Number of bytes that could not be written to disk.
     dropped_bytes: u64,
 }
 
 impl Keeper {
-    /// Of a job that has written nothing yet.
+    /// Creates a writer for a job that has no output yet.
     #[must_use]
     pub fn new(dir: &Path, stream: Stream) -> Keeper {
         Keeper { dir: dir.to_owned(), stream, end: 0, file: None, dropped_bytes: 0 }
     }
 
-    /// Keeps what the job has written. It must not wait for a disk that is full: what is not taken is dropped.
+    /// Appends output of the job. It never waits for a full disk: data that cannot be written is dropped.
     pub fn keep(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let room = FILE_BYTES - self.end % FILE_BYTES;
@@ -73,7 +73,7 @@ impl Keeper {
             match self.append(now) {
                 Ok(()) => self.end += now.len() as u64,
                 Err(error) => {
-                    tracing::warn!("{} bytes of output are lost: {error}", now.len());
+                    tracing::warn!("dropped {} bytes of job output: {error}", now.len());
                     self.dropped_bytes += now.len() as u64;
                     self.file = None;
                 }
@@ -82,7 +82,7 @@ impl Keeper {
         }
     }
 
-    /// How much the disk did not take.
+    /// Returns the number of bytes that could not be written to disk.
     #[must_use]
     pub fn dropped_bytes(&self) -> u64 {
         self.dropped_bytes
@@ -92,7 +92,7 @@ impl Keeper {
         let (number, at) = (self.end / FILE_BYTES, self.end % FILE_BYTES);
         if at == 0 {
             if let Some(old) = number.checked_sub(FILES_KEPT) {
-                // It may be gone already.
+                // The file may already have been removed.
                 let _ = fs::remove_file(self.stream.file(&self.dir, old));
             }
             self.file = None;
@@ -111,13 +111,13 @@ impl Keeper {
             return Err(io::ErrorKind::StorageFull.into());
         }
         file.write_all(bytes).inspect_err(|_| {
-            // A reader must not take a torn piece for output.
+            // Truncate a partial write, so that readers do not mistake it for output.
             let _ = file.set_len(at);
         })
     }
 }
 
-/// Whether the disk has only left what a node needs for itself: what the cluster agrees on may lie there, too.
+/// Returns whether the disk is down to the reserve that the node itself needs, for example for the Raft log.
 fn is_scarce(file: &File) -> io::Result<bool> {
     let disk = rustix::fs::fstatvfs(file)?;
     Ok(disk.f_bavail < reserved_blocks(disk.f_blocks, disk.f_frsize))
@@ -127,27 +127,27 @@ fn reserved_blocks(blocks: u64, block_bytes: u64) -> u64 {
     (blocks / RESERVE_PART).min(RESERVE_BYTES_MAX / block_bytes.max(1))
 }
 
-/// A piece of output.
+/// A chunk of a job's output.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Piece {
-    /// The number of its first byte: greater than what was asked for if that is gone.
+    /// Offset of the first byte. It is greater than the requested offset if that data was discarded.
     pub offset: u64,
-    /// Empty if there is no more yet.
+    /// The data; empty if there is no more output yet.
     #[serde(with = "transport::wire::bytes")]
     pub bytes: Vec<u8>,
 }
 
-/// Reads from byte `offset` on; from the end if that is before it.
+/// Reads a chunk starting at `offset`, or at the end of the output if `offset` is beyond it.
 ///
 /// # Errors
-/// When a file cannot be read.
+/// Fails if a file cannot be read.
 pub fn read(dir: &Path, stream: Stream, offset: u64) -> io::Result<Piece> {
     loop {
         let first = stream.first_kept(dir)?;
         match read_files(dir, stream, offset.max(first)) {
-            // Bytes that were discarded meanwhile have read as zeros.
+            // Retry, because bytes that were discarded during the read came back as zeros.
             _ if stream.first_kept(dir)? != first => {}
-            // The parent has removed its oldest file since the files were listed.
+            // Retry, because the parent removed its oldest file after the files were listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             read => return read.map(|piece| Piece { offset: piece.offset.max(first), ..piece }),
         }
@@ -172,7 +172,7 @@ fn read_files(dir: &Path, stream: Stream, offset: u64) -> io::Result<Piece> {
     Ok(Piece { offset: start, bytes })
 }
 
-/// The numbers of the files that are there, in order.
+/// Returns the sorted numbers of a stream's existing files.
 fn numbers(dir: &Path, stream: Stream) -> Vec<u64> {
     let first = stream.file(dir, 0);
     let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -183,21 +183,21 @@ fn numbers(dir: &Path, stream: Stream) -> Vec<u64> {
     numbers
 }
 
-/// Extension of the link that holds the number of the first valid byte.
+/// Extension of the symlink that holds the first valid offset.
 const FIRST_KEPT: &str = "first";
 
-/// The length of one file.
+/// Size of one output file.
 pub const FILE_BYTES: u64 = 8 << 20;
 
-/// Files of each output that are kept: with both outputs 64 MiB for a task.
+/// Number of files kept for each stream. With both streams that is 64 MiB for each task.
 pub const FILES_KEPT: u64 = 4;
 
-/// Of a disk this part stays free of output, but not more than [`RESERVE_BYTES_MAX`].
+/// Output leaves one in this many disk blocks free, up to [`RESERVE_BYTES_MAX`].
 const RESERVE_PART: u64 = 20;
 
 const RESERVE_BYTES_MAX: u64 = 512 << 20;
 
-/// What is read at once.
+/// Maximum size of a chunk returned by one read.
 pub const PIECE_BYTES_MAX: u64 = 256 << 10;
 
 #[cfg(test)]
@@ -247,7 +247,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut keeper = Keeper::new(dir.path(), Stream::Out);
         let mut end = 0;
-        // In the middle of a file, at its end, and across two files.
+        // Discard in the middle of a file, at its end, and across two files.
         for length in [100_001, FILE_BYTES - 100_005, FILE_BYTES + 50_000] {
             keeper.keep(&vec![b'x'; usize::try_from(length).unwrap()]);
             end += length;

@@ -1,7 +1,7 @@
-//! The parent of one attempt of a job: the hidden verb `job-parent`.
+//! The parent process of one attempt of a job: the hidden subcommand `job-parent`.
 //!
-//! It starts the program, keeps its output, ends its process tree when its time is over, passes signals on, and records how
-//! it ended. No agent is needed for any of that: agents come and go, and find the [record](super::record).
+//! It starts the program, stores its output, kills its process tree at the time limit, forwards signals and records the
+//! exit status. None of this needs an agent: a restarted agent reads the [record](super::record).
 
 use std::fs::File;
 use std::io;
@@ -32,14 +32,15 @@ use supervise::Supervisor;
 mod begin;
 mod supervise;
 
-/// Keeps one attempt to its end. `tell` has the agent at this socket look at the task, whenever there is news of it; one that is
-/// not there looks by itself when it comes.
+/// Supervises one attempt until it ends. `notify` prompts the agent at the given socket to check the task after each
+/// change; an agent that is down checks by itself when it starts.
 ///
 /// # Errors
-/// When there is no record of it. Everything else stands in the record then.
+/// Fails if the record cannot be read or the parent cannot be set up. The result of the attempt itself goes into the
+/// record.
 pub fn main(dir: &Path, tell: impl AsyncFn(&Path, TaskId)) -> Result<(), Failure> {
     let failed = |error: io::Error| {
-        Failure::new(ExitCode::Failed, format!("cannot keep the job of {}", dir.display()), error)
+        Failure::new(ExitCode::Failed, format!("cannot supervise the job in {}", dir.display()), error)
     };
     rustix::process::umask(Mode::from_raw_mode(0o077));
     let record = Record::at(dir.to_owned());
@@ -58,7 +59,7 @@ async fn keep(record: &Record, lock: &Lock, tell: impl AsyncFn(&Path, TaskId)) -
         let _ = timeout(TELL_MAX, tell(&launch.agent, launch.task)).await;
     };
     let signals = signals()?;
-    // Once this record is removed, another cluster's job may have one of the same name.
+    // Access the record through a descriptor: once it is removed, a job of another cluster may reuse its name.
     let dir = File::open(record.dir())?;
     let own = Record::at(format!("/proc/self/fd/{}", dir.as_raw_fd()).into());
     let parent = proc::process(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
@@ -82,7 +83,7 @@ async fn keep(record: &Record, lock: &Lock, tell: impl AsyncFn(&Path, TaskId)) -
     });
     let mut copies = join_all(copies);
     let end = supervisor.wait_for_program(ends_at, losses, signals).await;
-    // What the program has written is in the pipes; what it has left behind may hold them for long.
+    // The program's output is already in the pipes, but leftover processes may keep them open for a long time.
     let is_drained = timeout(DRAIN_MAX, &mut copies).await.is_ok();
     let (dropped_bytes, has_leftovers) = (dropped.load(Ordering::Relaxed), supervisor.has_processes());
     write_down(&own, lock, &Status { end, dropped_bytes, has_leftovers }).await;
@@ -103,7 +104,7 @@ async fn copy(mut output: Receiver, mut keeper: Keeper, dropped: Arc<AtomicU64>)
     }
 }
 
-/// Signals that are meant for the program.
+/// Returns a channel of the received signals that must be forwarded to the program.
 fn signals() -> io::Result<mpsc::Receiver<Signal>> {
     let (sender, receiver) = mpsc::channel(SIGNALS_MAX);
     for passed in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2] {
@@ -120,12 +121,12 @@ fn signals() -> io::Result<mpsc::Receiver<Signal>> {
     Ok(receiver)
 }
 
-/// Writes the status down, however long that takes: nobody else knows it.
+/// Writes the status, retrying indefinitely, because only this process knows it.
 async fn write_down(record: &Record, lock: &Lock, status: &Status) {
     let mut pause = WRITE_RETRY_MIN;
     while let Err(error) = record.write_status(lock, status) {
-        tracing::error!("{}: cannot write the status down yet: {error}", record.dir().display());
-        // The job was forgotten, or the whole cluster.
+        tracing::error!("{}: cannot write the job's status, will retry: {error}", record.dir().display());
+        // The record was removed with the job, or with the whole cluster.
         if error.kind() == io::ErrorKind::NotFound {
             return;
         }
@@ -134,13 +135,13 @@ async fn write_down(record: &Record, lock: &Lock, status: &Status) {
     }
 }
 
-/// The verb that becomes a job's parent.
+/// The hidden subcommand that runs a job's parent.
 pub const PARENT_VERB: &str = "job-parent";
 
-/// The verb that becomes a job's program.
+/// The hidden subcommand that executes a job's program.
 pub const PROGRAM_VERB: &str = "job-program";
 
-/// After the program's end, for what it has left in its pipes.
+/// Time allowed for draining the output pipes after the program has exited.
 const DRAIN_MAX: Duration = Duration::from_millis(500);
 
 const TELL_MAX: Duration = Duration::from_secs(1);
@@ -151,5 +152,5 @@ const WRITE_RETRY_MAX: Duration = Duration::from_secs(5);
 
 const COPY_BYTES: usize = 64 << 10;
 
-/// Signals that wait to be passed on; more of them wait in the kernel.
+/// Capacity of the queue of signals to forward. Further signals stay pending.
 const SIGNALS_MAX: usize = 16;

@@ -1,7 +1,7 @@
-//! Becomes the program of a submitted job, as its owner: the hidden verb `job-program`.
+//! Executes the program of a submitted job as its owner: the hidden subcommand `job-program`.
 //!
-//! Its standard input is a socket to the job's [parent](super::parent), which passes the ends of the pipes for the
-//! output and then says go. The socket closes when the program begins; before that, what goes wrong is said on it.
+//! Standard input is a socket to the job's [parent](super::parent), which passes the output pipes and then sends `go`.
+//! The socket closes on `exec`; any failure before that is reported on it.
 
 use std::ffi::OsStr;
 use std::io;
@@ -26,19 +26,19 @@ use crate::start::cannot_run;
 
 mod streams;
 
-/// What the parent says with a descriptor: this is standard output.
+/// Message from the parent that carries the standard output descriptor.
 pub(super) const OUT: &[u8] = b"out";
 
-/// This is standard error.
+/// Message from the parent that carries the standard error descriptor.
 pub(super) const ERR: &[u8] = b"err";
 
-/// Begin.
+/// Message from the parent that allows the program to start.
 pub(super) const GO: &[u8] = b"go";
 
-/// Becomes the program; returns only if that fails, after reporting it to the parent. It must be called before the process
-/// opens any descriptor.
+/// Executes the program. Returns only if that fails, after reporting the failure to the parent. Must be called before
+/// the process opens any descriptor.
 pub fn main(dir: &Path) -> ExitCode {
-    // Whatever started the parent may have left descriptors of root open.
+    // The process that started the parent may have leaked descriptors opened by root.
     let closed = spawn::close_others(&[0, 1, 2]);
     let Ok(parent) = io::stdin().as_fd().try_clone_to_owned() else { return ExitCode::NotStarted };
     let failure = match closed {
@@ -48,15 +48,15 @@ pub fn main(dir: &Path) -> ExitCode {
     let end = not_started(&failure);
     let mut bytes = Vec::new();
     if wire::encode(&end, &mut bytes).is_ok() {
-        // A parent that is gone is not to be told.
+        // Ignore the error if the parent has exited.
         let _ = fds::send(parent.as_fd(), &bytes, None);
     }
     failure.code
 }
 
-/// What the program's process says, to its parent.
+/// Decodes the failure report that the program's process sent to its parent.
 pub(super) fn understand(bytes: &[u8]) -> End {
-    wire::decode(bytes).unwrap_or(End::NotStarted { code: 125, reason: "it said nothing sensible".into() })
+    wire::decode(bytes).unwrap_or(End::NotStarted { code: 125, reason: "the program's process sent an invalid failure report".into() })
 }
 
 fn begin(dir: &Path, parent: &OwnedFd) -> Failure {
@@ -66,16 +66,16 @@ fn begin(dir: &Path, parent: &OwnedFd) -> Failure {
     }
 }
 
-/// Takes on everything that is the owner's.
+/// Sets up the session, limits, credentials, working directory and standard streams for the job's owner.
 fn prepare(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
     let failed = |what: &str| {
         let what = what.to_owned();
         move |error: io::Error| Failure::new(ExitCode::NotStarted, what, error)
     };
-    // Read as root: the record is nobody else's business.
-    let launch = Record::at(dir.to_owned()).launch().map_err(failed("cannot read what to start"))?;
-    let (out, err) = wait_for_go(parent).map_err(failed("cannot hear the job's parent"))?;
-    rustix::process::setsid().map_err(|error| failed("cannot begin a session")(error.into()))?;
+    // Read the record while still root, because only root may access it.
+    let launch = Record::at(dir.to_owned()).launch().map_err(failed("cannot read the job's launch file"))?;
+    let (out, err) = wait_for_go(parent).map_err(failed("cannot receive the start message from the job's parent"))?;
+    rustix::process::setsid().map_err(|error| failed("cannot create a session")(error.into()))?;
     rustix::process::umask(Mode::from_raw_mode(launch.setting.umask & 0o777));
     for limit in &launch.setting.limits {
         limits::set(limit).map_err(failed(&format!("cannot set resource limit {}", limit.resource)))?;
@@ -86,7 +86,7 @@ fn prepare(dir: &Path, parent: &OwnedFd) -> Result<Launch, Failure> {
     }
     become_owner(&launch)
         .map_err(failed(&format!("cannot become uid {}, gid {}", launch.owner.uid, launch.owner.gid)))?;
-    // From here on with the owner's rights alone.
+    // From here on the process has only the owner's permissions.
     let dir = Path::new(OsStr::from_bytes(&launch.setting.dir));
     std::env::set_current_dir(dir).map_err(failed(&format!("cannot enter {}", dir.display())))?;
     streams::redirect(&launch, &out, &err)?;
@@ -115,7 +115,7 @@ fn become_owner(launch: &Launch) -> io::Result<()> {
 fn become_it(launch: &Launch) -> Failure {
     let mut words = launch.command.iter().map(|word| OsStr::from_bytes(word));
     let Some(program) = words.next() else {
-        return Failure::new(ExitCode::NotStarted, "cannot run", "no program is named");
+        return Failure::new(ExitCode::NotStarted, "cannot run", "no program was given");
     };
     let text = |bytes: &[u8]| OsStr::from_bytes(bytes).to_owned();
     let env = launch.setting.env.iter().map(|(key, value)| (text(key), text(value)));

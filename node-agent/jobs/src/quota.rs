@@ -1,7 +1,7 @@
-//! Limits the disk space that the [records](crate::record) of each user's jobs take at one node, their output included.
+//! Limits the disk space that the [records](crate::record) of each user's jobs use on one node, including their output.
 //!
-//! A user who exceeds the share loses the oldest data first: the whole record of a finished attempt, or a file of output of
-//! one that still runs.
+//! A user who exceeds the share loses the oldest data first: the whole record of a finished attempt, or an output file
+//! of one that is still running.
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
@@ -15,14 +15,14 @@ use crate::output::Segment;
 use crate::record::Record;
 use crate::tree;
 
-/// Enforces the shares for one directory of records.
+/// Enforces the per-user disk shares for one directory of records.
 #[derive(Debug)]
 pub struct Quota {
     dir: PathBuf,
-    /// Finished records never change, so each is measured once.
+    /// Cached sizes of finished records, which never change.
     finished: HashMap<PathBuf, Size>,
     free_bytes: u64,
-    /// By how much the disk has filled since the last scan.
+    /// Growth of disk usage since the last scan.
     grown_bytes: u64,
 }
 
@@ -40,7 +40,7 @@ struct Account {
     running: Vec<Record>,
 }
 
-/// Something that can be removed to make room.
+/// A record or output file that can be removed to free space.
 enum Victim {
     Record(Record, u64),
     Segment(Segment),
@@ -53,8 +53,8 @@ impl Quota {
         Quota { dir, finished: HashMap::new(), free_bytes: 0, grown_bytes: 0 }
     }
 
-    /// Brings every user within the share. Unless `must_scan`, it reads the records only if the disk has filled noticeably,
-    /// so it is cheap to call often. It blocks on the disk.
+    /// Removes data until every user is within the share. Unless `must_scan` is set, it reads the records only if disk
+    /// usage has grown noticeably, so it is cheap to call often. It blocks on disk I/O.
     pub fn enforce(&mut self, queue: &Queue, must_scan: bool) {
         let Ok(disk) = rustix::fs::statvfs(&self.dir) else { return };
         let share = share(disk.f_blocks.saturating_mul(disk.f_frsize));
@@ -66,10 +66,10 @@ impl Quota {
         self.grown_bytes = 0;
         for (uid, account) in self.scan(queue).into_iter().filter(|(_, account)| account.bytes > share) {
             tracing::info!(
-                "the jobs of uid {uid} keep more than {} MiB: removing the oldest output",
+                "the jobs of uid {uid} use more than {} MiB of disk: removing the oldest output",
                 share >> 20
             );
-            // What is written into the freed space counts as growth.
+            // Update the baseline, so that writes into the freed space count as growth.
             self.free_bytes = self.free_bytes.saturating_add(account.reduce_to(share));
         }
     }
@@ -79,7 +79,7 @@ impl Quota {
         let known = mem::take(&mut self.finished);
         for (task, record) in Record::all(&self.dir) {
             let (Some(job), Some(attempt)) = (queue.job(task.job), record.attempt()) else { continue };
-            // Until the queue has committed its end, only the record knows what became of an attempt.
+            // Keep the record until the queue has committed the result, which exists nowhere else before that.
             let is_over = job.end_of(task.index).is_some()
                 || job.touched(task.index).is_some_and(|task| attempt < task.attempt);
             let cached = known.get(record.dir()).copied();
@@ -117,7 +117,7 @@ impl Account {
             }
             match victim.remove() {
                 Ok(bytes) => freed += bytes,
-                // The parent has freed an unknown amount itself; the next scan finds out.
+                // The parent has removed the file itself; the next scan measures the effect.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => tracing::warn!("cannot remove old output of a job: {error}"),
             }
@@ -135,7 +135,7 @@ impl Victim {
     }
 }
 
-/// Returns whether nothing of an attempt runs. Processes that it has left still write output, and `cancel` finds them
+/// Returns whether no process of an attempt is running. Leftover processes still write output, and `cancel` finds them
 /// through the record.
 fn has_no_process(record: &Record) -> bool {
     let has_leftovers = || {
@@ -160,13 +160,13 @@ fn share(disk_bytes: u64) -> u64 {
     (disk_bytes / 10).clamp(SHARE_BYTES_MIN, SHARE_BYTES_MAX)
 }
 
-/// The smallest share. It holds all that is kept of one task.
+/// The smallest share. It holds all the output that is kept for one task.
 pub const SHARE_BYTES_MIN: u64 = 100 << 20;
 
 /// The largest share. It holds the records of the largest array, if its tasks write little.
 pub const SHARE_BYTES_MAX: u64 = 4 << 30;
 
-/// The records are scanned this many times while the disk fills by one share.
+/// Number of scans while disk usage grows by one share.
 const SCANS_PER_SHARE: u64 = 16;
 
 #[cfg(test)]

@@ -1,18 +1,19 @@
-//! What is on disk of one attempt: what to start, what was started, how it ended. It tells a restarted agent the truth.
+//! The on-disk record of one attempt: what to start, what was started and how it ended. It is the source of truth for a
+//! restarted agent.
 //!
-//! A directory `TASK.ATTEMPT` of the node's `jobs`, for root alone, with these files:
+//! A record is a root-only directory `TASK.ATTEMPT` in the node's `jobs` directory, with these files:
 //!
-//! | file | written by | says |
+//! | file | written by | contents |
 //! |---|---|---|
-//! | `launch` | the agent, before it [asks for the task](super::step) | what to start |
-//! | `lock` | | its holder alone may start the program or say that it never will |
-//! | `program` | the parent, before the program's first instruction | its pid |
-//! | `unwanted` | the agent, before it ends the program | nothing of it shall be left; empty, or the end to record |
-//! | `status` | the parent; the agent for a dead parent | how it ended |
+//! | `launch` | the agent, before it [claims the task](super::step) | what to start |
+//! | `lock` | | only its holder may start the program or declare that it will never start |
+//! | `program` | the parent, before the program's first instruction | the program's PID |
+//! | `unwanted` | the agent, before it kills the program | a request to kill all processes; empty, or the result to record |
+//! | `status` | the parent; the agent for a dead parent | the result |
 //! | `stdout.N`, `stderr.N` | the parent | [output](super::output) |
-//! | `stdout.first`, `stderr.first` | the agent, for the [quota](super::quota) | where the valid output begins |
+//! | `stdout.first`, `stderr.first` | the agent, for the [quota](super::quota) | offset of the first valid output |
 //!
-//! Room for `program` and `status` is taken before anything is started, so that a disk that fills up loses neither.
+//! Space for `program` and `status` is reserved before anything is started, so that a full disk cannot lose either.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -32,20 +33,20 @@ mod started;
 
 pub use started::Started;
 
-/// The directory of one attempt.
+/// The on-disk record directory of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     dir: PathBuf,
 }
 
-/// How an attempt ended.
+/// The final status of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// The exit code, the signal, or what else became of it.
+    /// The exit code, signal or other result.
     pub end: End,
-    /// Output that could not be kept.
+    /// Number of output bytes that could not be stored.
     pub dropped_bytes: u64,
-    /// Whether descendants of the program were still running at that time.
+    /// Whether descendants of the program were still running when it ended.
     #[serde(default)]
     pub has_leftovers: bool,
 }
@@ -58,21 +59,21 @@ impl Status {
     }
 }
 
-/// How an attempt is.
+/// The state of an attempt according to its record.
 #[derive(Debug)]
 pub enum Look {
-    /// There is no record of it.
+    /// The record does not exist.
     Absent,
-    /// It is over.
+    /// The attempt has ended.
     Ended(Status),
-    /// Its parent lives. Without a program it is just starting it.
+    /// The parent is alive. `None` means that it is still starting the program.
     Alive(Option<Started>),
-    /// It has no parent, and gets none as long as this lock is held.
+    /// There is no parent, and none can start while this lock is held.
     Alone(Option<Started>, Lock),
 }
 
 impl Look {
-    /// The same in one word.
+    /// Returns the state without the attached data, as input for the decision table.
     #[must_use]
     pub fn seen(&self) -> Recorded {
         match self {
@@ -86,36 +87,36 @@ impl Look {
     }
 }
 
-/// The right to start the program, or to say that it never will be.
+/// The record's lock. Only its holder may start the program or declare that it will never start.
 #[derive(Debug)]
-pub struct Lock(#[expect(dead_code, reason = "it is held, not read")] File);
+pub struct Lock(#[expect(dead_code, reason = "the file is held only for its lock")] File);
 
 impl Record {
-    /// Where the record of an attempt is, if there is one.
+    /// Returns the record of an attempt, which may not exist on disk.
     #[must_use]
     pub fn of(jobs: &Path, task: TaskId, attempt: u32) -> Record {
         Record { dir: jobs.join(format!("{task}.{attempt}")) }
     }
 
-    /// The record in this directory.
+    /// Returns the record in this directory.
     #[must_use]
     pub fn at(dir: PathBuf) -> Record {
         Record { dir }
     }
 
-    /// Where it is.
+    /// Returns the record's directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Of which attempt it is; `None` for one that was never finished.
+    /// Returns the attempt number, or `None` for an incompletely written record.
     #[must_use]
     pub fn attempt(&self) -> Option<u32> {
         self.dir.extension()?.to_str()?.parse().ok()
     }
 
-    /// All records of a node, with their tasks.
+    /// Lists all records of a node, with their tasks.
     #[must_use]
     pub fn all(jobs: &Path) -> Vec<(TaskId, Record)> {
         let entries = fs::read_dir(jobs).into_iter().flatten().flatten();
@@ -127,15 +128,15 @@ impl Record {
         records.collect()
     }
 
-    /// Writes the record, whole or not at all, unless it is there. One of another cluster, which had a job of the same
-    /// number, is replaced.
+    /// Creates the record atomically, unless it exists. A record from another cluster's job with the same number is
+    /// replaced.
     ///
     /// # Errors
-    /// When the disk does not take it.
+    /// Fails if the record cannot be written.
     pub fn create(&self, launch: &Launch) -> io::Result<()> {
         match self.launch() {
             Ok(known) if known.submitted_unix_ms == launch.submitted_unix_ms => return Ok(()),
-            // It may be there, and its program may run.
+            // After an I/O error the record may exist and its program may be running, so do not replace it.
             Err(error) if error.raw_os_error().is_some() && error.kind() != io::ErrorKind::NotFound => {
                 return Err(error);
             }
@@ -157,29 +158,29 @@ impl Record {
             sync(self.dir.parent().unwrap_or(Path::new("/")))
         };
         made().inspect_err(|_| {
-            // What is left is removed with the next try, or when the job is forgotten.
+            // Any remains are removed by the next try, or when the job is purged.
             let _ = remove(&new);
         })
     }
 
-    /// Removes it, with the output.
+    /// Removes the record, including the output.
     ///
     /// # Errors
-    /// When the disk does not let go.
+    /// Fails if the files cannot be removed.
     pub fn remove(&self) -> io::Result<()> {
-        // Renamed first, so that no reader finds a part of the output and takes it for all of it.
+        // Rename first, so that no reader mistakes partly removed output for the complete output.
         let old = self.dir.with_added_extension("old");
         remove(&old)?;
         // If that fails, as on a full disk, the record is removed in place.
         remove(if fs::rename(&self.dir, &old).is_ok() { &old } else { &self.dir })
     }
 
-    /// How the attempt is.
+    /// Determines the state of the attempt.
     ///
     /// # Errors
-    /// When the record cannot be read.
+    /// Fails if the record cannot be read.
     pub fn look(&self) -> io::Result<Look> {
-        // A disk that cannot be read has lost nothing yet.
+        // A read error must not be mistaken for a missing record.
         if !self.dir.try_exists()? {
             return Ok(Look::Absent);
         }
@@ -188,7 +189,7 @@ impl Record {
         }
         match self.lock()? {
             None => Ok(Look::Alive(self.started()?)),
-            // The parent may have ended since the first look.
+            // The parent may have exited since the first check.
             Some(lock) => match self.read(STATUS)? {
                 Some(status) => Ok(Look::Ended(status)),
                 None => Ok(Look::Alone(self.started()?, lock)),
@@ -196,10 +197,10 @@ impl Record {
         }
     }
 
-    /// Takes the lock, unless somebody has it.
+    /// Takes the lock. Returns `None` if another process holds it.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the lock file cannot be opened or locked.
     pub fn lock(&self) -> io::Result<Option<Lock>> {
         let file = File::open(self.dir.join(LOCK))?;
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -209,55 +210,55 @@ impl Record {
         }
     }
 
-    /// What is to be started.
+    /// Reads the launch description.
     ///
     /// # Errors
-    /// When the file is damaged.
+    /// Fails if the file is unreadable or corrupt.
     pub fn launch(&self) -> io::Result<Launch> {
         wire::decode(&fs::read(self.dir.join(LAUNCH))?).map_err(io::Error::other)
     }
 
-    /// What was started, if anything.
+    /// Reads the identity of the started process, if there is one.
     ///
     /// # Errors
-    /// When the file is damaged.
+    /// Fails if the file is unreadable or corrupt.
     pub fn started(&self) -> io::Result<Option<Started>> {
         self.read(PROGRAM)
     }
 
-    /// How it ended, if it has.
+    /// Reads the final status, if the attempt has ended.
     ///
     /// # Errors
-    /// When the file is damaged.
+    /// Fails if the file is unreadable or corrupt.
     pub fn status(&self) -> io::Result<Option<Status>> {
         self.read(STATUS)
     }
 
-    /// Writes down what is about to become the program.
+    /// Records the process that is about to execute the program.
     ///
     /// # Errors
-    /// When the disk does not take it.
+    /// Fails if the file cannot be written.
     pub fn write_started(&self, _lock: &Lock, started: &Started) -> io::Result<()> {
         self.write(PROGRAM, started)
     }
 
-    /// Writes down how it ended.
+    /// Records the final status.
     ///
     /// # Errors
-    /// When the disk does not take it.
+    /// Fails if the file cannot be written.
     pub fn write_status(&self, _lock: &Lock, status: &Status) -> io::Result<()> {
         self.write(STATUS, status)
     }
 
-    /// Tells the parent that the program is being ended, with all its descendants.
+    /// Notifies the parent that the program and all its descendants are being terminated.
     ///
     /// # Errors
-    /// When the disk does not take it.
+    /// Fails if the file cannot be written.
     pub fn set_unwanted(&self) -> io::Result<()> {
         File::options().create(true).append(true).open(self.dir.join(UNWANTED)).map(drop)
     }
 
-    /// Like [`Record::set_unwanted`], and makes the parent record `end` instead of the program's status.
+    /// Like [`Record::request_stop`], and makes the parent record `end` instead of the program's status.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -271,7 +272,7 @@ impl Record {
         self.read(UNWANTED).ok().flatten()
     }
 
-    /// Whether somebody said so.
+    /// Returns whether termination of the attempt was requested.
     #[must_use]
     pub fn is_unwanted(&self) -> bool {
         self.dir.join(UNWANTED).exists()
@@ -285,7 +286,8 @@ impl Record {
         }
     }
 
-    /// Writes into the room that was taken, then gives it its name: it is there whole, also after a crash, or not.
+    /// Writes into the reserved space and renames the file, so that it is either complete or absent, even after a
+    /// crash.
     fn write<T: Serialize>(&self, name: &str, value: &T) -> io::Result<()> {
         let mut text = serde_json::to_vec(value)?;
         text.resize(text.len().max(RESERVED_BYTES), b' ');
@@ -327,7 +329,7 @@ const UNWANTED: &str = "unwanted";
 
 const NEW: &str = "new";
 
-/// What a status with the longest reason takes, and more.
+/// Space reserved for each file, more than a status with the longest reason needs.
 const RESERVED_BYTES: usize = 8192;
 
 #[cfg(test)]

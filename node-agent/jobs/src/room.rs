@@ -1,4 +1,4 @@
-//! Where there is room for a task. The one place that chooses its home.
+//! Tracks node capacity for tasks. This is the only place that chooses a task's home.
 
 use std::cmp::Reverse;
 
@@ -10,58 +10,58 @@ mod cores;
 
 pub use cores::{Program, charge_running};
 
-/// What a node has, as it was told last.
+/// A node's resources, as last reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Size {
-    /// Its processors.
+    /// Number of CPU cores.
     pub cores: u32,
-    /// Its memory.
+    /// Total memory in bytes.
     pub memory_bytes: u64,
-    /// What is in use of that.
+    /// Memory in use, in bytes.
     pub memory_used_bytes: u64,
-    /// It is its owner's alone, or lets no guests in.
+    /// Whether the node is reserved for its owner or accepts no guests.
     pub is_closed: bool,
-    /// Its disk has lately refused a record.
+    /// Whether writing a job record to the node's disk has failed recently.
     pub disk_fails: bool,
 }
 
-/// A node as whoever places tasks sees it.
+/// A node's capacity, as seen by the task scheduler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// Which node.
+    /// Node ID.
     pub id: NodeId,
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// Its agent is heard.
+    /// Whether the node's agent responds.
     pub answers: bool,
-    /// It is to be emptied.
+    /// Whether the node is being drained.
     pub is_drained: bool,
-    /// It is its owner's alone, or lets no guests in.
+    /// Whether the node is reserved for its owner or accepts no guests.
     pub is_closed: bool,
-    /// Its disk has lately refused a record: nobody takes a core for who could only begin there.
+    /// Whether writing a job record has failed recently. No cores are taken for a task that could start only there.
     pub disk_fails: bool,
-    /// It has been heard of: what it has is known.
+    /// Whether the node has reported its resources.
     pub is_known: bool,
-    /// Its processors.
+    /// Number of CPU cores.
     pub cores: u32,
-    /// Cores without a task; below zero if there are more tasks than cores.
+    /// Cores without a task; negative if the node is overcommitted.
     pub cores_free: i64,
-    /// Its memory.
+    /// Total memory in bytes.
     pub memory_bytes: u64,
-    /// What is in use of that.
+    /// Memory in use, in bytes.
     pub memory_used_bytes: u64,
-    /// What its tasks have asked for, whether they use it by now or not.
+    /// Memory that the node's tasks have requested, whether or not they use it yet.
     pub memory_promised_bytes: u64,
-    /// Tasks whose home it is.
+    /// Number of tasks whose home is this node.
     pub tasks: usize,
-    /// Programs whose tasks were seen to be unable to leave this node.
+    /// Programs whose tasks were found to be unable to migrate from this node.
     pub immobile: Vec<Program>,
     /// Cores reserved by the running tasks of those programs.
     pub immobile_cores: i64,
 }
 
 impl Room {
-    /// A node with all its cores free.
+    /// Creates the capacity of a node with all its cores free.
     #[must_use]
     pub fn new(id: NodeId, name: &str, answers: bool, size: Option<Size>) -> Room {
         let size = size.filter(|size| size.cores > 0);
@@ -85,18 +85,18 @@ impl Room {
         }
     }
 
-    /// Whether tasks of this kind may come now.
+    /// Returns whether the node currently accepts new tasks of this job.
     fn takes(&self, spec: &Spec) -> bool {
         let is_open = !self.is_closed || matches!(&spec.home, Home::Node(name) if *name == self.name);
         is_open && self.keeps(spec)
     }
 
-    /// Returns whether the task would fit here if no other ran.
+    /// Returns whether the task would fit on this node if no other task were running.
     fn could_run(&self, spec: &Spec) -> bool {
         self.takes(spec) && self.cores >= spec.cpus
     }
 
-    /// Whether those that have begun here may stay.
+    /// Returns whether tasks of this job that started on the node may stay there.
     fn keeps(&self, spec: &Spec) -> bool {
         self.answers && !self.is_drained && spec.may_be_at(&self.name)
     }
@@ -106,8 +106,8 @@ impl Room {
     }
 }
 
-/// The home of a job whose user names none: where it was submitted, for its files are there, unless it must not be there
-/// or could never have its memory there.
+/// Returns the default home of a job: the submitting node, because the job's files are there, unless that node is
+/// excluded or too small for the job.
 #[must_use]
 pub fn usual_home(spec: &Spec, here: &Room) -> Home {
     if spec.may_be_at(&here.name) && lacks(spec, here).is_empty() {
@@ -117,42 +117,45 @@ pub fn usual_home(spec: &Spec, here: &Room) -> Home {
     }
 }
 
-/// Chooses the home of a task and takes the room that it needs, or says why it has to wait.
+/// Chooses the home of a task and reserves the capacity that it needs.
 ///
-/// A task starts at its home and migrates from there, so its cores must be free on one of the nodes where it may be, and its
-/// memory at its home. Work that homing did not start takes no core here: it shares them fairly, and moves spread the load.
+/// A task starts at its home and migrates from there, so its cores must be free on one of the nodes that it may use,
+/// and its memory at its home. Processes that homing did not start are not charged: they share the cores fairly, and
+/// migration spreads the load.
 ///
 /// # Errors
-/// What it waits for.
+/// Returns the reason why the task has to wait.
 pub fn take(spec: &Spec, rooms: &mut [Room]) -> Result<NodeId, String> {
     let home = find(spec, rooms)?;
     cores::charge(home, spec, rooms);
     Ok(home)
 }
 
-/// Whether a task that finds no room lacks nothing but cores that others have.
+/// Returns whether a task that cannot be placed is only waiting for cores that other tasks use.
 #[must_use]
 pub fn waits_for_cores(spec: &Spec, rooms: &[Room]) -> bool {
     home(spec, rooms).is_ok() && rooms.iter().any(|room| room.could_run(spec))
 }
 
-/// Keeps the cores where a task may be for it: those who come after it and need fewer would have each as soon as it is free.
+/// Holds back the free cores that a waiting task could use. Otherwise later, smaller tasks would take each core as soon
+/// as it is free.
 pub fn keep(spec: &Spec, rooms: &mut [Room]) {
     let kept = rooms.iter_mut().filter(|room| room.could_run(spec));
     kept.for_each(|room| room.cores_free = room.cores_free.min(0));
 }
 
-/// The same without taking the room.
+/// Chooses the home of a task without reserving capacity.
 ///
 /// # Errors
-/// What it waits for.
+/// Returns the reason why the task has to wait.
 pub fn find(spec: &Spec, rooms: &[Room]) -> Result<NodeId, String> {
     let home = home(spec, rooms)?;
     cores::check(spec, rooms)?;
     Ok(home)
 }
 
-/// Why no node could ever run a task: one reason each. Empty if one could, or if there is one of which nothing is known.
+/// Returns, for each node, why it could never run the task. The result is empty if some node could, or if a node's
+/// resources are unknown.
 #[must_use]
 pub fn obstacles(spec: &Spec, rooms: &[Room]) -> Vec<String> {
     let mut all = Vec::new();
@@ -179,10 +182,10 @@ fn home(spec: &Spec, rooms: &[Room]) -> Result<NodeId, String> {
                 return Err(format!("its home {name} is drained"));
             }
             if home.tasks >= TASKS_MAX {
-                return Err(format!("{name} is the home of {} tasks and takes no more", home.tasks));
+                return Err(format!("{name} is already the home of {} tasks, which is the limit", home.tasks));
             }
             if home.disk_fails {
-                return Err(format!("the disk of its home {name} is full or fails"));
+                return Err(format!("the disk of its home {name} is full or failing"));
             }
             if !has_memory(home) {
                 return Err(format!(
@@ -198,30 +201,30 @@ fn home(spec: &Spec, rooms: &[Room]) -> Result<NodeId, String> {
             let allowed = || rooms.iter().filter(|room| room.takes(spec) && room.tasks < TASKS_MAX);
             let large = || allowed().filter(|room| room.cores >= spec.cpus);
             let roomy = || large().filter(|room| has_memory(room));
-            // Free memory is no measure here: every node has another view of it, and each must find the same home.
+            // Do not rank by free memory: every node sees different values, and all must choose the same home.
             let best = roomy()
                 .filter(|room| !room.disk_fails && room.check_immobile(spec).is_ok())
                 .max_by_key(|room| (room.cores_free, Reverse(room.id)));
             best.map(|room| room.id).ok_or_else(|| {
                 if roomy().any(|room| !room.disk_fails) {
-                    return "all nodes with room for it are busy with tasks that cannot leave them".into();
+                    return "all nodes with capacity for the task are busy with tasks that cannot leave them".into();
                 }
                 if roomy().next().is_some() {
-                    return "the disks of all nodes with room for it are full or fail".into();
+                    return "the disks of all nodes with capacity for the task are full or failing".into();
                 }
                 if allowed().next().is_none() {
-                    return "no node that it may use answers and takes it now".into();
+                    return "none of the nodes that the task may use is reachable and accepting tasks".into();
                 }
                 if large().next().is_none() {
-                    return format!("no node that answers and that it may use has {} cores", spec.cpus);
+                    return format!("no reachable node that the task may use has {} cores", spec.cpus);
                 }
-                format!("no node that answers and that it may use has {} free", mib(spec.memory_bytes))
+                format!("no reachable node that the task may use has {} free", mib(spec.memory_bytes))
             })
         }
     }
 }
 
-/// It begins at its home, so that must have the memory.
+/// Checks that the task's home has enough memory, because the task starts there.
 fn home_obstacles(spec: &Spec, rooms: &[Room]) -> Vec<String> {
     let Home::Node(name) = &spec.home else { return Vec::new() };
     let home = rooms.iter().find(|room| room.name == *name && room.is_known);
@@ -232,7 +235,7 @@ fn home_obstacles(spec: &Spec, rooms: &[Room]) -> Vec<String> {
 fn lacks(spec: &Spec, room: &Room) -> Vec<String> {
     let mut reasons = Vec::new();
     if !spec.may_be_at(&room.name) {
-        reasons.push("it must not be there".to_owned());
+        reasons.push("the job excludes this node".to_owned());
     }
     if room.is_known && room.cores < spec.cpus {
         reasons.push(format!("{} cores, it needs {}", room.cores, spec.cpus));
@@ -247,7 +250,8 @@ fn memory(spec: &Spec, room: &Room) -> String {
     format!("{} of memory, it needs {}", mib(room.memory_bytes), mib(spec.memory_bytes))
 }
 
-/// Tasks that one node is the home of at once: those that ask for no core find room without an end.
+/// Maximum number of running tasks with the same home. Without it, tasks that request no cores would be admitted
+/// without bound.
 const TASKS_MAX: usize = 1000;
 
 #[cfg(test)]

@@ -1,15 +1,16 @@
-//! Keeps room in the queue for those who have little, while jobs are on their way into it.
+//! Accounts for submissions in flight, so that queue capacity stays reserved for users with few jobs.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use cluster::queue::{Queue, Room, Submission, leaves_enough};
 
-/// What users of this node are just submitting: many jobs at a time must not slip in together.
+/// The submissions in flight from this node. Counting them keeps concurrent submissions from exceeding the limits
+/// together.
 #[derive(Clone, Debug, Default)]
 pub struct OnTheirWay(Arc<Mutex<HashMap<u64, (u32, Room)>>>);
 
-/// Room for one submission, as long as it is kept.
+/// Queue capacity claimed for one submission, released on drop.
 #[derive(Debug)]
 pub struct Claim {
     all: OnTheirWay,
@@ -17,7 +18,7 @@ pub struct Claim {
 }
 
 impl OnTheirWay {
-    /// Claims the room that a submission takes; `None` if others would have too little then.
+    /// Claims the capacity that a submission needs. Returns `None` if too little would be left for other users.
     pub fn claim(&self, queue: &Queue, submission: &Submission) -> Option<Claim> {
         let (uid, room) = (submission.owner.uid, submission.room());
         let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -51,7 +52,7 @@ mod tests {
         Submission { owner, origin: NodeId([1; 32]), spec, at_unix_ms: 1 }
     }
 
-    /// As users submit: the node is asked, and then the cluster.
+    /// Submits as a user would: first claims capacity at the node, then applies the command to the queue.
     fn submit(queue: &mut Queue, way: &OnTheirWay, submission: Submission) -> Result<(), Option<Refused>> {
         let _claim = way.claim(queue, &submission).ok_or(None)?;
         queue.apply(Command::Submit(Box::new(submission))).map(drop).map_err(Some)
@@ -62,14 +63,14 @@ mod tests {
         let (mut queue, way) = (Queue::default(), OnTheirWay::default());
         let long = |uid| submission(uid, 250_000);
         while submit(&mut queue, &way, long(1)).is_ok() {}
-        assert!(queue.room_taken().bytes > 31 << 20, "one user alone has all that he had before");
+        assert!(queue.room_taken().bytes > 31 << 20, "a single user can still use the full per-user limit");
         while submit(&mut queue, &way, long(2)).is_ok() {}
         for uid in 3..10 {
             submit(&mut queue, &way, long(uid)).unwrap();
             submit(&mut queue, &way, submission(uid, 100)).unwrap();
         }
         let refused = (10..100).find_map(|uid| submit(&mut queue, &way, long(uid)).err());
-        assert_eq!(refused, Some(None), "the last of it is for root");
+        assert_eq!(refused, Some(None), "the last capacity is reserved for root");
         submit(&mut queue, &way, long(0)).unwrap();
         assert!(queue.room_taken().bytes <= BYTES_MAX);
     }

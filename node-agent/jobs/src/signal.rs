@@ -1,4 +1,4 @@
-//! Signals to a job, with the rights of its owner.
+//! Sends signals to a job with the permissions of its owner.
 //!
 //! The tree can contain processes of other users, started through `sudo` or `su`. The owner may not signal those although
 //! the agent could, so the agent applies the kernel's rule itself.
@@ -15,10 +15,11 @@ use crate::parent::PROGRAM_VERB;
 use crate::record::Started;
 use crate::tree;
 
-/// Sends a signal to each process of an attempt that the user `by` may signal. `since` is the time of the request.
+/// Sends a signal to each process of an attempt that the user `sender_uid` may signal. `since` is the time of the
+/// request.
 ///
 /// # Errors
-/// If the user may signal none of them, or the kernel refuses.
+/// Fails if the user may signal none of the processes, or the kernel refuses.
 pub fn send(started: &Started, signal: Signal, by: u32, since: Instant) -> Result<(), String> {
     // kill(2) allows SIGCONT within a session, and the program's group is in its session.
     let is_allowed = |process: &Process| {
@@ -30,12 +31,13 @@ pub fn send(started: &Started, signal: Signal, by: u32, since: Instant) -> Resul
     } else {
         found.retain(is_allowed);
         if found.is_empty() {
-            return Err("all that runs of it belongs to somebody else by now".into());
+            return Err("all remaining processes of the job belong to other users".into());
         }
         found.iter().try_for_each(|process| tree::signal_one(process, signal))
     };
     sent.map_err(|error| error.to_string())?;
-    // A process that was forked meanwhile must not escape these two. After any other signal it may be a handler's cleanup.
+    // Repeat SIGKILL and SIGSTOP for processes forked in the meantime. After other signals, a new process may be a
+    // handler's cleanup.
     let rounds = if [Signal::KILL, Signal::STOP].contains(&signal) && started.subreaper.is_some() {
         ROUNDS_MAX
     } else {
@@ -55,13 +57,13 @@ pub fn send(started: &Started, signal: Signal, by: u32, since: Instant) -> Resul
     Ok(())
 }
 
-/// The rule of kill(2) for who has no capabilities: the real or the saved user has to be his own.
+/// Applies the kill(2) rule for unprivileged senders: the target's real or saved uid must be the sender's.
 fn may_signal(by: u32, process: &Process) -> bool {
     let [real, _, saved] = process.uids;
     by == real || by == saved || is_beginning(process.pid) || is_in_namespace_of(by, process.pid)
 }
 
-/// Whether a process is just about to become the program of a job, and its owner's.
+/// Returns whether a process is about to switch to the job's owner and execute the job's program.
 fn is_beginning(pid: u32) -> bool {
     let file = |pid: &str| fs::metadata(format!("/proc/{pid}/exe")).map(|file| (file.dev(), file.ino())).ok();
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -70,8 +72,8 @@ fn is_beginning(pid: u32) -> bool {
         && file("self").is_some_and(|own| file(&pid.to_string()) == Some(own))
 }
 
-/// Whether a process is in a user namespace that somebody has made, as rootless containers are: he has all rights there. His
-/// own user is part of it then, and it is not that of this node.
+/// Returns whether a process is in a user namespace of the sender, as in a rootless container, where that user has all
+/// capabilities. Such a namespace maps the sender's uid and differs from this node's.
 fn is_in_namespace_of(by: u32, pid: u32) -> bool {
     let map = |pid: &str| fs::read_to_string(format!("/proc/{pid}/uid_map")).unwrap_or_default();
     let inner = map(&pid.to_string());
@@ -82,7 +84,7 @@ fn is_in_namespace_of(by: u32, pid: u32) -> bool {
     inner != map("self") && inner.lines().any(holds)
 }
 
-/// Bounds the time that a fork bomb can take from the agent.
+/// Maximum number of extra rounds, which bounds the time that a fork bomb can cost the agent.
 const ROUNDS_MAX: usize = 4;
 
 #[cfg(test)]
@@ -107,12 +109,12 @@ mod tests {
         let (mut others, mut second) = (sleeper(0, group), sleeper(ANA, group));
         let started = Started::of(&proc::process(own.id()).unwrap());
         assert_eq!(tree::processes(&started, Instant::now()).len(), 3);
-        assert!(send(&started, Signal::TERM, 7, Instant::now()).unwrap_err().contains("somebody else"));
+        assert!(send(&started, Signal::TERM, 7, Instant::now()).unwrap_err().contains("other users"));
         send(&started, Signal::TERM, ANA, Instant::now()).unwrap();
         for child in [&mut own, &mut second] {
             assert!(!child.wait().unwrap().success());
         }
-        assert!(others.try_wait().unwrap().is_none(), "it is root's");
+        assert!(others.try_wait().unwrap().is_none(), "root's process must not be signalled");
         others.kill().unwrap();
         others.wait().unwrap();
     }

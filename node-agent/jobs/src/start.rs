@@ -1,4 +1,4 @@
-//! A process becomes the program that it is to run: nothing stays of homing in it.
+//! Replaces the current process with the user's program, leaving nothing of homing in it.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -8,12 +8,11 @@ use std::process::Command;
 use machine::exit::{ExitCode, Failure};
 use migration::cpu::{Level, TUNABLES};
 
-/// Replaces this process by the program, which uses no more of the processor than `level` has, if one is given; returns
-/// only if that fails.
+/// Executes the program, restricted to the CPU features of `level` if one is given. Returns only if that fails.
 #[must_use]
 pub fn become_program(command: &[OsString], level: Option<Level>) -> Failure {
     let Some((program, arguments)) = command.split_first() else {
-        return Failure::new(ExitCode::NotStarted, "cannot run", "no program is named");
+        return Failure::new(ExitCode::NotStarted, "cannot run", "no program was given");
     };
     let mut command = Command::new(program);
     if let Some(level) = level {
@@ -27,7 +26,7 @@ pub fn become_program(command: &[OsString], level: Option<Level>) -> Failure {
     cannot_run(program, &command.args(arguments).exec())
 }
 
-/// Why the kernel did not run a program.
+/// Converts an `exec` error into a user-facing failure.
 pub(crate) fn cannot_run(program: &OsStr, error: &io::Error) -> Failure {
     let what = format!("cannot run {}", program.to_string_lossy());
     match error.kind() {
@@ -35,6 +34,6 @@ pub(crate) fn cannot_run(program: &OsStr, error: &io::Error) -> Failure {
             Failure::new(ExitCode::CommandNotFound, what, "no such program, or its interpreter is missing")
                 .next("check the name and PATH")
         }
-        _ => Failure::new(ExitCode::NotExecutable, what, error).next("check that the file may be executed"),
+        _ => Failure::new(ExitCode::NotExecutable, what, error).next("check that the file is executable"),
     }
 }

@@ -1,64 +1,65 @@
-//! What a home does next about one attempt of a task: a table, without disk, processes or cluster.
+//! Decides what a home does next for one attempt of a task. This is a pure decision table, without disk, processes or
+//! cluster.
 //!
-//! What the queue says here may be old news; the record on disk is not, for this home alone writes it, and it writes down
-//! whatever it is about to say or do:
+//! The queue's state may be outdated, but the record on disk is not: only this home writes it, and it records
+//! everything before it reports or does it.
 //!
-//! 1. The record is there before the home asks the queue for the task. So no record of a task that it has taken means a
-//!    lost disk, and never that nothing was started.
-//! 2. Who starts the program or writes its end holds the record's lock, and finds neither there yet. So it is started
-//!    once, however many agents have tried, and never after its end.
-//! 3. An end is written down before it is told. So it is told again until the queue has it, always the same.
+//! 1. The record exists before the home claims the task from the queue. So a missing record for a claimed task means a
+//!    lost disk, never that nothing was started.
+//! 2. A process that starts the program or writes its result holds the record's lock and has checked that neither has
+//!    happened. So the program starts once, however many agents try, and never after the attempt has ended.
+//! 3. A result is recorded before it is reported. So the same result is reported again until the queue has it.
 
 use cluster::queue::{End, State, Task};
 
-/// What the queue says of an attempt that this node has taken.
+/// The state that the replicated queue wants for an attempt that this node has claimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Agreed {
-    /// It shall run.
+    /// The attempt should run.
     Runs {
-        /// The queue knows its pid.
+        /// Whether the queue already knows the PID.
         told: bool,
     },
-    /// It is not wanted any more.
+    /// The attempt was cancelled.
     Unwanted,
 }
 
-/// What its record says.
+/// The phase of an attempt according to its record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Recorded {
-    /// There is none.
+    /// The record does not exist.
     Nothing,
-    /// Nothing was started.
+    /// The record exists, but nothing was started.
     Prepared,
-    /// Its parent lives, and is just starting the program.
+    /// The parent is alive and is starting the program.
     Begins,
-    /// Its parent lives, and so does the program.
+    /// The parent and the program are alive.
     Runs,
-    /// Its parent is dead, and had started the program.
+    /// The parent started the program and has died.
     Orphan,
-    /// It has ended.
+    /// The attempt has ended.
     Over(End),
 }
 
-/// What is to be done.
+/// The next action for an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Start the parent.
     Start,
-    /// Tell the queue its pid.
+    /// Report the PID to the queue.
     TellStart,
-    /// End the program; its parent will say how it ended.
+    /// Terminate the program. Its parent will record the result.
     Stop,
-    /// Make sure that nothing of it runs, and write down how it ended.
+    /// Make sure that no process of the attempt is running, and record this result.
     WriteDown(End),
-    /// Tell the queue how it ended.
+    /// Report the result to the queue.
     TellEnd(End),
-    /// Nothing: its parent will say when there is news.
+    /// Do nothing until the parent reports a change.
     Wait,
 }
 
 impl Agreed {
-    /// Of a task at its home.
+    /// Derives the desired state from a task in the queue.
     #[must_use]
     pub fn of(task: &Task) -> Agreed {
         match task.state {
@@ -69,7 +70,7 @@ impl Agreed {
     }
 }
 
-/// The table.
+/// Returns the next action, given the queue's desired state and the record's phase.
 #[must_use]
 pub fn next(agreed: Agreed, seen: Recorded) -> Step {
     let lost = |reason: &str| End::Lost { reason: reason.into() };
@@ -77,7 +78,7 @@ pub fn next(agreed: Agreed, seen: Recorded) -> Step {
         (_, Recorded::Over(end)) => Step::TellEnd(end),
         (_, Recorded::Nothing) => Step::TellEnd(lost("its record is gone from its home node's disk")),
         (_, Recorded::Orphan) => Step::WriteDown(lost(
-            "nobody knows how it ended: its home node was restarted, or the process that watched over it was killed",
+            "the exit status is unknown: its home node was restarted, or the job's parent process was killed",
         )),
         (Agreed::Unwanted, Recorded::Prepared) => {
             Step::WriteDown(End::Cancelled { reason: "before it was started".into() })

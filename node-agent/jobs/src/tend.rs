@@ -1,4 +1,4 @@
-//! Tends one attempt of a task at its home: looks at its record, and does what is [next](crate::step).
+//! Reconciles one attempt of a task at its home: inspects its record and performs the [next action](crate::step).
 
 use std::fs::File;
 use std::io;
@@ -22,74 +22,74 @@ use crate::record::{Look, Record, Started, Status};
 use crate::step::{Agreed, Step, next};
 use crate::{propose, tree};
 
-/// All that it takes.
+/// Everything needed to reconcile one attempt.
 #[derive(Debug)]
 pub struct Tending {
-    /// Its job.
+    /// The job that the task belongs to.
     pub job: Arc<Job>,
-    /// Which task.
+    /// ID of the task.
     pub task: TaskId,
-    /// Which attempt.
+    /// Attempt number.
     pub attempt: u32,
-    /// `None` for a task that is still to be taken.
+    /// The state that the queue wants; `None` if this node has yet to claim the task.
     pub agreed: Option<Agreed>,
-    /// What is written down of it.
+    /// The attempt's on-disk record.
     pub record: Record,
-    /// This node.
+    /// This node's ID.
     pub node: NodeId,
-    /// The `homing` binary.
+    /// Path of the `homing` binary.
     pub program: PathBuf,
-    /// The agent's socket.
+    /// Path of the agent's socket.
     pub socket: PathBuf,
-    /// Where wardens say what they have lost.
+    /// The wardens' directory, where lost processes are reported.
     pub wardens: PathBuf,
-    /// The queue.
+    /// Handle to the replicated state, which holds the queue.
     pub handle: Handle,
-    /// It was submitted elsewhere, and whoever did must not become root here.
+    /// Whether the job was submitted at another node, whose users must not gain root here.
     pub foreign: bool,
 }
 
-/// What came of it.
+/// The result of reconciling an attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tended {
-    /// The program, if it runs.
+    /// The program, if it is running.
     pub program: Option<Started>,
-    /// The program, if it has ended and some of its descendants go on.
+    /// The program, if it has exited and some of its descendants are still running.
     pub leftovers: Option<Started>,
-    /// Why it could not be done now; it is tried again.
+    /// The reason why the action failed. It will be retried.
     pub obstacle: Option<Obstacle>,
 }
 
-/// What keeps a task from being tended.
+/// A temporary failure to reconcile an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
-    /// The disk refuses it, as it may refuse others: another node is a better home.
+    /// The disk is full or failing. That affects other tasks too, so another node is a better home.
     #[error("its home node cannot {0}")]
     Disk(String),
-    /// It is refused for another reason.
+    /// An operation on this attempt failed for another reason.
     #[error("its home node cannot {0}")]
     Record(String),
-    /// No majority has taken it.
-    #[error("the cluster was not told: {0}")]
+    /// The update was not committed by a Raft quorum.
+    #[error("cannot update the cluster's queue: {0}")]
     Cluster(String),
 }
 
-/// The parent of an attempt, as a child of this process. It lives on after it; but whoever has started it must reap it.
+/// A job parent that this process has spawned. It outlives this process, but until then this process must reap it.
 #[derive(Debug)]
 pub struct Parent(Child);
 
 impl Parent {
-    /// Waits for its end, after which there is news of the task.
+    /// Waits for the parent to exit, after which the task must be reconciled again.
     pub async fn ended(mut self) {
         if !self.0.wait().await.is_ok_and(|status| status.success()) {
-            // The next one may fail as well, for instance where there is no memory.
+            // Back off, because the next parent may fail too, for example when memory is short.
             sleep(START_AGAIN).await;
         }
     }
 }
 
 impl Tending {
-    /// Does what is to be done now. Returns the parent, too, if it was started: whoever has it waits for its end.
+    /// Performs the pending actions. If it spawned a parent, it also returns that, and the caller must wait for it.
     pub async fn run(self) -> (Tended, Option<Parent>) {
         let (mut parent, mut leftovers) = (None, None);
         let tended = match self.tend(&mut parent, &mut leftovers).await {
@@ -116,7 +116,7 @@ impl Tending {
                 Step::Start => {
                     drop(look);
                     let Some(end) = self.refusal() else {
-                        // A shortage passes, so the task waits here.
+                        // A resource shortage is temporary, so the task waits here and does not fail.
                         let started = self.start_parent().map_err(|error| obstacle("start it", &error))?;
                         *parent = Some(started);
                         return Ok(None);
@@ -141,7 +141,7 @@ impl Tending {
                     *leftovers = self.settle_leftovers(&look, agreed).await?;
                     let (task, attempt, node) = (self.task, self.attempt, self.node);
                     self.tell(Command::Ended { task, attempt, node, end, at_unix_ms: unix_ms() }).await?;
-                    // A cancellation can have been committed just before, when the task still counted as running.
+                    // A cancellation may have been committed just before, while the task still counted as running.
                     if let Some(started) = leftovers.take_if(|_| self.is_cancelled()) {
                         stop(&self.record, &started).await;
                     }
@@ -155,8 +155,8 @@ impl Tending {
         }
     }
 
-    /// Ends the processes that outlive the program if the task is cancelled or will run again. Returns the program if they
-    /// may go on.
+    /// Terminates the processes that outlive the program if the task is cancelled or will be retried. Returns the
+    /// program if they may keep running.
     async fn settle_leftovers(&self, look: &Look, agreed: Agreed) -> Result<Option<Started>, Obstacle> {
         let Look::Ended(Status { end, has_leftovers: true, .. }) = look else { return Ok(None) };
         let record = self.record.clone();
@@ -178,7 +178,8 @@ impl Tending {
         task.is_some_and(|task| task.cancel.is_some())
     }
 
-    /// Prepares the record and asks the queue for the task; false if somebody else has it.
+    /// Creates the record and claims the task from the queue. Returns false if the queue refuses, for example because
+    /// another node has it.
     async fn take(&self) -> Result<bool, Obstacle> {
         let (record, launch) = (self.record.clone(), self.launch());
         on_disk("prepare it", move || record.create(&launch)).await?;
@@ -194,10 +195,10 @@ impl Tending {
         launch
     }
 
-    /// Why this node must never start it.
+    /// Returns the failure to record if this node must never start the task.
     fn refusal(&self) -> Option<End> {
         let refused = |why: &str| {
-            Some(not_started(&Failure::new(ExitCode::NotStarted, "its home node does not start it", why)))
+            Some(not_started(&Failure::new(ExitCode::NotStarted, "its home node refuses to start it", why)))
         };
         let (uid, gid) = (self.job.owner.uid, self.job.owner.gid);
         if self.foreign && uid == 0 {
@@ -211,7 +212,7 @@ impl Tending {
         None
     }
 
-    /// Starts the parent, which tells when it has started the program.
+    /// Spawns the parent, which notifies the agent once it has started the program.
     fn start_parent(&self) -> io::Result<Parent> {
         let log = File::create(self.record.dir().join(LOG))?;
         let mut command = Process::new(&self.program);
@@ -220,18 +221,18 @@ impl Tending {
         Ok(Parent(command.spawn()?))
     }
 
-    /// Writes down how it ended, for a parent that cannot.
+    /// Kills any remaining processes and records the result, for an attempt without a parent.
     async fn write_down(&self, look: Look, end: End) -> Result<(), Obstacle> {
-        // Whoever holds the lock has its say.
+        // If a parent holds the lock, it records the result itself.
         let Look::Alone(started, lock) = look else { return Ok(()) };
         if let Some(started) = &started {
             tree::kill_after(started, Duration::ZERO).await;
         }
         let (record, status) = (self.record.clone(), Status::plain(end));
-        on_disk("write down how it ended", move || record.write_status(&lock, &status)).await
+        on_disk("record its result", move || record.write_status(&lock, &status)).await
     }
 
-    /// Tells the queue; false if that knows better.
+    /// Proposes a command to the queue. Returns false if the queue refuses it.
     async fn tell(&self, command: Command) -> Result<bool, Obstacle> {
         match propose(&self.handle, command).await {
             Ok(()) => Ok(true),
@@ -244,7 +245,7 @@ impl Tending {
     }
 }
 
-/// Ends the process tree of an attempt. The parent completes this if the caller dies meanwhile.
+/// Terminates the process tree of an attempt. The parent completes this if the caller dies in the meantime.
 pub async fn stop(record: &Record, started: &Started) {
     if let Err(error) = record.set_unwanted() {
         tracing::warn!(%error, "{}: cannot notify the job's parent", record.dir().display());
@@ -252,7 +253,7 @@ pub async fn stop(record: &Record, started: &Started) {
     tree::end(started).await;
 }
 
-/// Does what may wait for the disk.
+/// Runs disk I/O on a blocking thread.
 async fn on_disk<T: Send + 'static>(
     what: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -266,15 +267,15 @@ fn obstacle(what: &str, error: &io::Error) -> Obstacle {
     if is_of_disk(error) { Obstacle::Disk(why) } else { Obstacle::Record(why) }
 }
 
-/// Whether no record could be written now, not just this one.
+/// Returns whether the error affects the whole disk and not just this record.
 fn is_of_disk(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
         || error.raw_os_error() == Some(Errno::IO.raw_os_error())
 }
 
-/// What a parent has to say for itself.
+/// Name of the parent's log file in the record directory.
 const LOG: &str = "parent.log";
 
-/// After a parent that has failed.
+/// Delay before retrying after a parent has failed.
 const START_AGAIN: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! The process tree of an attempt: finds it, signals it and ends it.
+//! Finds, signals and terminates the process tree of an attempt.
 //!
 //! The job's parent is a subreaper, so the tree is everything below it, whatever its session or process group. A process
 //! that has migrated is in the tree through its deputy. If the parent is dead, the tree is found by the run's mark.
@@ -25,21 +25,22 @@ pub fn exists(started: &Started) -> bool {
     !pids(started, Instant::now()).is_empty()
 }
 
-/// Returns the living processes of an attempt, parents first, as they were at `since` or later.
+/// Returns the live processes of an attempt, parents first, from a scan no older than `since`.
 ///
-/// This reads a file for each thread of the tree, or every process of the node, so the agent calls it off its own thread.
+/// This reads a file for each thread of the tree, or for every process of the node, so the agent calls it on a blocking
+/// thread.
 #[must_use]
 pub fn processes(started: &Started, since: Instant) -> Vec<Process> {
     pids(started, since).into_iter().filter_map(proc::process).filter(is_alive).collect()
 }
 
-/// Sends SIGTERM to the whole tree, SIGKILL after [`GRACE`], and returns when nothing is left.
+/// Sends SIGTERM to the whole tree and SIGKILL after [`GRACE_PERIOD`]. Returns when no process is left.
 pub async fn end(started: &Started) {
     signal(started, Signal::TERM).await;
     kill_after(started, GRACE).await;
 }
 
-/// Waits until nothing is left of the tree, and kills what is still there after `grace`.
+/// Waits until the tree is empty, and kills any process that remains after `grace`.
 pub async fn kill_after(started: &Started, grace: Duration) {
     let (kill_at, mut pause) = (Instant::now() + grace, POLL_MIN);
     while in_background(started, exists).await {
@@ -51,7 +52,7 @@ pub async fn kill_after(started: &Started, grace: Duration) {
     }
 }
 
-/// Sends a signal once to each process of the tree, with the rights of root.
+/// Sends a signal once to each process of the tree, with root's permissions.
 pub async fn signal(started: &Started, signal: Signal) {
     let send = move |started: &Started| {
         if let Err(error) = signal_all(started, &processes(started, Instant::now()), signal) {
@@ -130,7 +131,7 @@ fn pids(started: &Started, since: Instant) -> Vec<u32> {
     }
 }
 
-/// Lists the node's living processes. The tasks of an array share one scan that was started after they asked.
+/// Lists the node's live processes. The tasks of an array share one scan, if it started after their requests.
 fn all_processes(since: Instant) -> Arc<[Process]> {
     static LAST: Mutex<Option<(Instant, Arc<[Process]>)>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,4 @@
-//! Where machines are reached: which addresses this one has, which of them others are told, and where host names lead.
+//! Network addresses: which ones this machine has, which one is advertised to peers, and host name resolution.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -8,76 +8,77 @@ use thiserror::Error;
 use crate::config::{AGENT_PORT, NodeFile};
 use crate::interface;
 
-/// Why an agent could not listen at an address.
+/// The reason why an agent cannot listen at an address.
 #[derive(Debug, Error)]
 pub enum AddressError {
-    /// The machine does not have it.
+    /// The address does not belong to this machine.
     #[error("this machine does not have the address {ip}{}", hint(*ip, has))]
     NotHere {
-        /// The address that was asked for.
+        /// The requested address.
         ip: IpAddr,
-        /// Those that it has.
+        /// The addresses that the machine has.
         has: Vec<IpAddr>,
     },
-    /// Others would reach themselves.
-    #[error("{0} leads every machine to itself: nobody else could reach this node")]
+    /// A loopback address would be advertised to other machines.
+    #[error("{0} is a loopback address: other machines could not reach this node")]
     Loopback(IpAddr),
-    /// This user may not have the port, or the kernel refuses it for another reason.
-    #[error("UDP {addr} cannot be opened: {source}")]
+    /// The user may not bind the UDP port, or the kernel refuses it for another reason.
+    #[error("cannot bind UDP {addr}: {source}")]
     Port {
-        /// Address and port that were asked for.
+        /// The requested address and UDP port.
         addr: SocketAddr,
-        /// What the kernel says.
+        /// The error from `bind`.
         source: io::Error,
     },
-    /// There is no way to the others.
-    #[error("this machine has no address by which others could reach it")]
+    /// The machine has no address that peers could reach.
+    #[error("this machine has no address that other nodes could reach")]
     None,
-    /// Nobody knows where it is.
-    #[error("no machine is known by the name {name}: {source}")]
+    /// A host name cannot be resolved.
+    #[error("cannot resolve the host name {name}: {source}")]
     Name {
-        /// The name.
+        /// The host name.
         name: String,
-        /// What the resolver says.
+        /// The resolver's error.
         source: io::Error,
     },
 }
 
 impl AddressError {
-    /// What to do about it.
+    /// Returns advice on how to fix the error.
     #[must_use]
     pub fn next(&self) -> &'static str {
         match self {
             AddressError::NotHere { .. } | AddressError::Loopback(_) => {
-                "give one of this machine's own with --listen; if others reach it by another one: --announce"
+                "pass one of this machine's addresses to --listen; if peers reach it at a different \
+                 address, use --announce"
             }
-            AddressError::Port { .. } => "give another port with --listen IP:PORT",
-            AddressError::None => "connect it to the others, or give its address with --listen IP",
-            AddressError::Name { .. } => "give its IP address",
+            AddressError::Port { .. } => "choose another UDP port with --listen IP:PORT",
+            AddressError::None => "connect this machine to the cluster's network, or pass its address with --listen IP",
+            AddressError::Name { .. } => "use the machine's IP address instead",
         }
     }
 }
 
-/// What the machine has instead, and what may have been meant.
+/// Returns a hint that lists the machine's addresses or suggests the intended IPv6 syntax.
 fn hint(ip: IpAddr, has: &[IpAddr]) -> String {
     if let IpAddr::V6(_) = ip
         && let Some((head, port)) = ip.to_string().rsplit_once(':')
         && let (Ok(head), Ok(port)) = (head.parse::<Ipv6Addr>(), port.parse::<u16>())
         && has.contains(&head.into())
     {
-        return format!("; if {port} is to be the port: [{head}]:{port}");
+        return format!("; if {port} is meant as the port, write [{head}]:{port}");
     }
     let has: Vec<String> = has.iter().map(IpAddr::to_string).collect();
     if has.is_empty() { String::new() } else { format!("; it has {}", has.join(", ")) }
 }
 
-/// Whether this machine has an address.
+/// Returns whether an address belongs to this machine.
 #[must_use]
 pub fn is_here(ip: IpAddr) -> bool {
     !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
-/// Looks whether an agent could listen there, and be reached by whoever is at `towards`.
+/// Checks that an agent could listen at `listen` and be reached from the peer address `peer_ip`.
 ///
 /// # Errors
 /// See [`AddressError`].
@@ -85,7 +86,7 @@ pub fn check_listen(listen: SocketAddr, towards: Option<IpAddr>) -> Result<(), A
     check_told(listen, towards)?;
     match UdpSocket::bind(listen) {
         Ok(_) => Ok(()),
-        // Whoever has the port may be gone when the agent starts, which looks again.
+        // The UDP port may be free by the time the agent starts, and the agent checks again.
         Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(()),
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
             Err(AddressError::NotHere { ip: listen.ip(), has: outside() })
@@ -94,7 +95,7 @@ pub fn check_listen(listen: SocketAddr, towards: Option<IpAddr>) -> Result<(), A
     }
 }
 
-/// Looks whether others can be told this address.
+/// Checks that this address can be advertised to a peer at `peer_ip`.
 ///
 /// # Errors
 /// [`AddressError::Loopback`].
@@ -107,7 +108,7 @@ pub fn check_told(told: SocketAddr, towards: Option<IpAddr>) -> Result<(), Addre
     }
 }
 
-/// The address by which this machine is best reached: by whoever is at `towards` if somebody is.
+/// Returns the best address for reaching this machine, from `peer_ip` if that is given.
 ///
 /// # Errors
 /// [`AddressError::None`].
@@ -117,16 +118,16 @@ pub fn own(towards: Option<IpAddr>) -> Result<IpAddr, AddressError> {
     found.or_else(|| outside().first().copied()).ok_or(AddressError::None)
 }
 
-/// All addresses of this machine by which others may reach it.
+/// Returns all addresses of this machine that other machines may be able to reach.
 #[must_use]
 pub fn outside() -> Vec<IpAddr> {
     interface::outside_addresses().unwrap_or_else(|error| {
-        tracing::debug!("addresses are not known: {error}");
+        tracing::debug!("cannot list this machine's addresses: {error}");
         Vec::new()
     })
 }
 
-/// The address by which this machine would reach whoever is at `peer`, if there is a way. Nothing is sent for it.
+/// Returns the source address that this machine would use to reach `peer`, if it has a route. No packet is sent.
 #[must_use]
 pub fn towards(peer: IpAddr) -> Option<IpAddr> {
     let any: IpAddr =
@@ -136,17 +137,17 @@ pub fn towards(peer: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Where the agent of a new node listens, and what others are told.
+/// The listen address and the advertised address of a new node's agent.
 #[derive(Clone, Debug)]
 pub struct Reach {
     listen: SocketAddr,
     announce: Option<SocketAddr>,
-    /// Nobody has chosen an address.
+    /// Whether the user chose no address, so that the agent listens on all of them.
     everywhere: bool,
 }
 
 impl Reach {
-    /// Takes what was given, if it can be used, or what leads to whoever is at `towards`.
+    /// Uses the given addresses if they are usable, or else picks the one that routes to `peer_ip`.
     ///
     /// # Errors
     /// See [`AddressError`].
@@ -159,7 +160,7 @@ impl Reach {
         let everywhere = listen.is_none();
         let listen = match listen {
             Some(listen) => {
-                // Whoever is told another address does not need this one.
+                // If another address is advertised, peers do not need to reach this one.
                 check_listen(listen, towards.filter(|_| announce.is_none()))?;
                 listen
             }
@@ -172,8 +173,8 @@ impl Reach {
         Ok(Reach { listen, announce, everywhere })
     }
 
-    /// If nobody has chosen an address, takes one of the kind that the cluster uses: where each node has addresses of IPv4
-    /// and of IPv6, programs move between those that have told the same kind.
+    /// If the user chose no address, switches to the IP family of `other`. Between dual-stack nodes, programs can
+    /// migrate only if both nodes advertise the same family.
     #[must_use]
     pub fn like(self, other: Option<SocketAddr>) -> Reach {
         let towards = other.map(|other| other.ip()).filter(|ip| ip.is_ipv4() != self.listen.is_ipv4());
@@ -185,20 +186,20 @@ impl Reach {
         }
     }
 
-    /// Where others are told that they reach it.
+    /// Returns the address that is advertised to peers.
     #[must_use]
     pub fn told(&self) -> SocketAddr {
         self.announce.unwrap_or(self.listen)
     }
 
-    /// The node that is reached so.
+    /// Returns the node configuration with these addresses.
     #[must_use]
     pub fn node(&self, cluster: String, name: String, server: bool) -> NodeFile {
         let Reach { listen, announce, everywhere } = *self;
         NodeFile { cluster, name, listen, announce, everywhere, server }
     }
 
-    /// How to choose another address, if there was a choice.
+    /// Returns a hint on how to choose another address, if this one was picked automatically from several.
     #[must_use]
     pub fn others(&self, told: SocketAddr) -> Option<String> {
         let others: Vec<String> =
@@ -206,13 +207,13 @@ impl Reach {
         (self.everywhere && !others.is_empty()).then(|| {
             let (others, ip) = (others.join(", "), told.ip());
             format!(
-                "others are told {ip}; if they reach this machine by {others} only: homing agent --listen IP"
+                "this node advertises {ip}; if peers can reach it only at {others}, run homing agent --listen IP"
             )
         })
     }
 }
 
-/// Where a machine is that was named on the command line: an address or a host name, with or without the agent's port.
+/// A machine named on the command line: an IP address or host name, optionally with the agent's UDP port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort {
     host: String,
@@ -220,10 +221,10 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// Understands `10.0.0.1`, `fd00::1`, `[fd00::1]:7749`, `alpha` and `alpha.lab.example:7749`.
+    /// Parses forms such as `10.0.0.1`, `fd00::1`, `[fd00::1]:7749`, `alpha` and `alpha.lab.example:7749`.
     ///
     /// # Errors
-    /// A sentence that says what it may be.
+    /// Returns a message that lists the valid forms.
     pub fn parse(text: &str) -> Result<HostPort, String> {
         if let Ok(addr) = text.parse::<SocketAddr>() {
             return Ok(HostPort { host: addr.ip().to_string(), port: addr.port() });
@@ -249,7 +250,7 @@ impl HostPort {
         }
     }
 
-    /// Asks the machine's resolver, now.
+    /// Resolves the host with the system resolver.
     ///
     /// # Errors
     /// [`AddressError::Name`].
@@ -267,11 +268,11 @@ impl std::fmt::Display for HostPort {
     }
 }
 
-/// Addresses of the outside world (reserved for documentation), to find the way that leads there.
+/// External addresses (reserved for documentation) that are used to look up the default route.
 const OUTSIDE: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
-/// Of a name in the domain name system.
+/// Maximum length of a DNS name.
 const HOST_BYTES_MAX: usize = 253;
 
 #[cfg(test)]

@@ -1,35 +1,35 @@
-//! Waiting for the next event: awake for a moment where it is likely to come at once, asleep otherwise.
+//! Adaptive waiting for the next event: spins briefly if one is likely to arrive soon, and sleeps otherwise.
 //!
-//! A call of a body passes four sleeping threads on two machines. To wake one takes the kernel longer than all that
-//! homing does with the call, most of all on a processor that sleeps too: a `getppid` takes 145 us where every thread
-//! goes to sleep at once and 52 us where both wardens stay awake (measured on two idle virtual processors).
+//! A forwarded system call passes through four sleeping threads on two machines. Waking one takes the kernel longer
+//! than all of homing's work on the call, especially on an idle CPU: on two idle virtual CPUs, a `getppid` takes 145 us
+//! if every thread sleeps immediately and 52 us if both wardens spin.
 
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::UnboundedReceiver;
 
-/// How long a warden or a relay has waited lately, and so whether it stays awake.
+/// Tracks the recent wait times of a warden or relay to decide whether it should spin.
 #[derive(Debug)]
 pub struct Alert {
-    /// Mean of the last waits, each one counted with [`WAIT_MAX`] at most.
+    /// Moving average of recent waits, each capped at [`WAIT_SAMPLE_MAX`].
     mean: Duration,
-    /// Until then others need the processor more.
+    /// Spinning is suspended until this time, because other processes need the CPU.
     asleep_until: Option<Instant>,
-    /// How long it leaves the processor to others the next time.
+    /// Duration of the next suspension.
     rest: Duration,
-    /// Waits since then, spent awake, in which nobody else wanted it.
+    /// Number of spin waits since the last suspension during which no other process wanted the CPU.
     alone: u32,
 }
 
 impl Default for Alert {
-    /// Asleep at first.
+    /// Starts in the sleeping mode.
     fn default() -> Alert {
         Alert { mean: WAIT_MAX, asleep_until: None, rest: REST_MIN, alone: 0 }
     }
 }
 
 impl Alert {
-    /// The next event; `None` when nobody is left to send one.
+    /// Waits for the next event. Returns `None` when all senders are dropped.
     pub async fn next<T>(&mut self, inbox: &mut UnboundedReceiver<T>) -> Option<T> {
         let began = Instant::now();
         let event = match self.awake(inbox, began).await {
@@ -58,8 +58,8 @@ impl Alert {
         self.mean = (self.mean * 7 + wait.min(WAIT_MAX)) / 8;
     }
 
-    /// Looks again and again, and gives the processor away between two looks: whoever shares it, most often the body
-    /// or the shadow thread itself, goes first.
+    /// Polls repeatedly and yields the CPU between polls, so that threads that share it, usually the body or the shadow
+    /// thread, run first.
     async fn awake<T>(&mut self, inbox: &mut UnboundedReceiver<T>, began: Instant) -> Option<T> {
         if self.mean > MEAN_MAX || self.asleep_until.is_some_and(|until| began < until) {
             return None;
@@ -77,33 +77,33 @@ impl Alert {
                 self.asleep_until = Some(now + self.give_way());
                 break;
             }
-            // The event loop looks at its descriptors and comes back.
+            // Let the event loop poll its descriptors.
             tokio::task::yield_now().await;
         }
         None
     }
 }
 
-/// With longer waits than this one after the other, being woken late matters less than the processor time.
+/// Mean wait above which there is no spinning, because the CPU time then matters more than the wake-up latency.
 const MEAN_MAX: Duration = Duration::from_micros(150);
 
-/// How long a warden stays awake for one event: a call and its reply between two machines of a local network.
+/// Maximum spin time for one event: a call and its reply between two machines on a LAN.
 const AWAKE_MAX: Duration = Duration::from_micros(250);
 
-/// A pause in the calls counts as so long.
+/// Cap on one wait in the moving average, so that a long pause counts only as this much.
 const WAIT_MAX: Duration = Duration::from_millis(1);
 
-/// The processor comes back at once, or when body, shadow thread or the other warden have done their part of the call.
-/// If it takes longer than this, somebody else has work for it.
+/// A yield that takes longer than this means that unrelated work wants the CPU. Normally it returns at once, or after
+/// the body, shadow thread or other warden has done its part of the call.
 const AWAY_MAX: Duration = Duration::from_micros(200);
 
-/// How long the processor is left to them at first; twice as long each time they are met again.
+/// Initial suspension of spinning after CPU contention. It doubles each time the contention recurs.
 const REST_MIN: Duration = Duration::from_millis(2);
 
-/// And at most.
+/// Maximum suspension of spinning.
 const REST_MAX: Duration = Duration::from_millis(500);
 
-/// After so many waits without them they are forgotten.
+/// Number of uncontended waits after which the backoff is reset.
 const ALONE: u32 = 200;
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! A connection from any local user to one of homing's control sockets.
 //!
-//! These sockets take no descriptors. A plain read would close one that is sent along, which [can block](migration::sys::untrusted)
-//! the only thread of the server.
+//! These sockets do not accept descriptors. A plain read would close a passed descriptor, which [can
+//! block](migration::sys::untrusted) the server's only thread.
 
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -16,7 +16,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixListener;
 use tokio::net::unix::UCred;
 
-/// The server's end. A shared reference reads and writes; a read fails if descriptors were sent along.
+/// The server's end of a client connection. A shared reference can read and write; a read fails if descriptors were
+/// passed.
 #[derive(Debug)]
 pub struct ClientStream(AsyncFd<Untrusted>);
 
@@ -24,7 +25,7 @@ impl ClientStream {
     /// Waits for the next client, and returns it with its credentials.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Returns the error of the failed system call.
     pub async fn accept(listener: &UnixListener) -> io::Result<(ClientStream, UCred)> {
         let (stream, _) = listener.accept().await?;
         let credentials = stream.peer_cred();
@@ -38,7 +39,7 @@ impl ClientStream {
         let (no_room, flags) = (&mut RecvAncillaryBuffer::default(), RecvFlags::PEEK);
         let peeked = net::recvmsg(socket, &mut [IoSliceMut::new(buffer)], no_room, flags)?;
         if peeked.flags.contains(ReturnFlags::CTRUNC) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "this socket takes no descriptors"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "this socket does not accept passed descriptors"));
         }
         match peeked.bytes {
             0 => Ok(0),
@@ -88,7 +89,7 @@ impl AsyncWrite for &ClientStream {
     }
 }
 
-/// The buffer is zeroed for each read.
+/// Maximum size of one read, which limits the cost of zeroing the buffer each time.
 const READ_BYTES_MAX: usize = 64 << 10;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Where a node keeps its things, and the files that say which node this is.
+//! Paths of a node's files, and the configuration files that identify the node.
 
 use std::fs;
 use std::io;
@@ -17,92 +17,92 @@ pub use ports::Ports;
 /// The directories of one node. Several nodes on one machine need different ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dirs {
-    /// What outlives a reboot: certificates, members, tokens.
+    /// Persistent state that survives a reboot: certificates, members, tokens.
     pub state: PathBuf,
-    /// What does not: sockets and logs.
+    /// Runtime files that do not survive a reboot: sockets and logs.
     pub run: PathBuf,
 }
 
 impl Dirs {
-    /// The socket on which the agent answers the command line.
+    /// Returns the path of the socket on which the agent serves the CLI.
     #[must_use]
     pub fn agent_socket(&self) -> PathBuf {
         self.run.join("agent.sock")
     }
 
-    /// Where wardens keep their sockets, so that a restarted agent finds them.
+    /// Returns the directory of the wardens' sockets, where a restarted agent finds them.
     #[must_use]
     pub fn wardens(&self) -> PathBuf {
         self.run.join("wardens")
     }
 
-    /// Where the ports of all nodes have their paths.
+    /// Returns the ports root, which holds the ports of all nodes.
     #[must_use]
     pub fn ports(&self) -> PathBuf {
         self.run.join("port")
     }
 
-    /// Which node this is.
+    /// Returns the path of the file that identifies this node.
     #[must_use]
     pub fn node_file(&self) -> PathBuf {
         self.state.join("node.json")
     }
 
-    /// The certificate and key of this node.
+    /// Returns the directory with this node's certificate and key.
     #[must_use]
     pub fn identity(&self) -> PathBuf {
         self.state.join("identity")
     }
 
-    /// The cluster's authority, only on the node that made the cluster.
+    /// Returns the directory of the cluster's CA, which exists only on the node that created the cluster.
     #[must_use]
     pub fn authority(&self) -> PathBuf {
         self.state.join("authority")
     }
 
-    /// The other members.
+    /// Returns the path of the file that lists the other members.
     #[must_use]
     pub fn members_file(&self) -> PathBuf {
         self.state.join("members.json")
     }
 
-    /// What the cluster agrees on, at a server.
+    /// Returns the path of the Raft log database, which only Raft servers have.
     #[must_use]
     pub fn cluster_log(&self) -> PathBuf {
         self.state.join("cluster.redb")
     }
 
-    /// The records of submitted jobs whose home this node is.
+    /// Returns the directory with the records of submitted jobs whose home is this node.
     #[must_use]
     pub fn jobs(&self) -> PathBuf {
         self.state.join("jobs")
     }
 
-    /// Is there as long as what it is named after holds for the node.
+    /// Returns the path of a flag file, which exists while the named condition applies to the node.
     #[must_use]
     pub fn flag(&self, name: &str) -> PathBuf {
         self.state.join(name)
     }
 
-    /// What earlier runs of programs were like.
+    /// Returns the path of the file with the profiles of earlier program runs.
     #[must_use]
     pub fn profiles(&self) -> PathBuf {
         self.state.join("profiles.json")
     }
 
-    /// Makes the run directories: the agent's socket is for every user, the wardens' sockets for root alone.
+    /// Creates the run directories. All users can reach the agent's socket, but only root the wardens' sockets.
     ///
     /// # Errors
-    /// When a directory cannot be made.
+    /// Fails if a directory cannot be created.
     pub fn make_run(&self) -> Result<(), ConfigError> {
         make_dir(&self.run, 0o755)?;
         make_dir(&self.wardens(), 0o700)
     }
 
-    /// Removes everything that makes this machine a node of a cluster, the file that says so first.
+    /// Removes all files that make this machine a cluster node, starting with the node file.
     ///
     /// # Errors
-    /// When something cannot be removed.
+    /// Fails if a file or directory cannot be removed.
     pub fn forget_node(&self) -> Result<(), ConfigError> {
         let files = [self.node_file(), self.members_file(), self.cluster_log()];
         let removed = files.into_iter().map(|path| (fs::remove_file(&path), path));
@@ -118,72 +118,72 @@ impl Dirs {
         Ok(())
     }
 
-    /// Makes the state directory, for root alone.
+    /// Creates the state directory, accessible only to root.
     ///
     /// # Errors
-    /// When it cannot be made.
+    /// Fails if the directory cannot be created.
     pub fn make_state(&self) -> Result<(), ConfigError> {
         make_dir(&self.state, 0o700)?;
         make_dir(&self.jobs(), 0o700)
     }
 }
 
-/// Which node this is: written once by `init` or `join`.
+/// The node's identity and addresses, written once by `init` or `join`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFile {
     /// The cluster's name.
     pub cluster: String,
     /// The node's name, unique in the cluster.
     pub name: String,
-    /// Where its agent listens (UDP).
+    /// UDP address on which the agent listens.
     pub listen: SocketAddr,
-    /// Where others reach it, if that is elsewhere.
+    /// Address that is advertised to peers, if it differs from `listen`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub announce: Option<SocketAddr>,
-    /// Nobody has chosen the address: the agent listens at all that the machine has, and tells the others which one to use.
+    /// Whether the user chose no address. The agent then listens on all addresses and picks one to advertise.
     #[serde(default)]
     pub everywhere: bool,
-    /// Whether it keeps the log of what the cluster agrees on.
+    /// Whether the node is a Raft server, which stores the replicated log.
     #[serde(default)]
     pub server: bool,
 }
 
 impl NodeFile {
-    /// Where others are told that they reach it.
+    /// Returns the address that is advertised to peers.
     #[must_use]
     pub fn told(&self) -> SocketAddr {
         self.announce.unwrap_or(self.listen)
     }
 }
 
-/// Checks a node's name: it appears in host names, in file names and before a colon.
+/// Validates a node name, which must be usable in host names, in file names and before a colon.
 ///
 /// # Errors
-/// A sentence that says what a name may be.
+/// Returns a message that describes the valid names.
 pub fn node_name(text: &str) -> Result<String, String> {
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if text.is_empty() || text.len() > NODE_NAME_BYTES_MAX || !text.chars().all(plain) {
-        return Err(format!("a node name is 1 to {NODE_NAME_BYTES_MAX} of a-z, 0-9 and `-`, not `{text}`"));
+        return Err(format!("a node name must be 1 to {NODE_NAME_BYTES_MAX} characters from a-z, 0-9 and `-`, not `{text}`"));
     }
     if text == "home" {
-        return Err("`home` always means the home node and cannot name one".into());
+        return Err("`home` always means the home node and cannot be used as a node name".into());
     }
     Ok(text.to_owned())
 }
 
-/// Makes a node name of the machine's host name.
+/// Derives a node name from the machine's host name.
 ///
 /// # Errors
-/// A sentence that says why that is none.
+/// Returns a message that explains why the result is not a valid node name.
 pub fn default_node_name() -> Result<String, String> {
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     match host_as_node(host.trim()).as_str() {
         "" | "home" => Ok("node".into()),
-        name => node_name(name).map_err(|why| format!("the host name makes no node name: {why}")),
+        name => node_name(name).map_err(|why| format!("cannot derive a node name from the host name: {why}")),
     }
 }
 
-/// The name that a machine of this host name has as a node, unless it was given another one.
+/// Returns the default node name of a machine with this host name.
 #[must_use]
 pub fn host_as_node(host: &str) -> String {
     let first = host.split('.').next().unwrap_or_default().to_ascii_lowercase();
@@ -193,7 +193,7 @@ pub fn host_as_node(host: &str) -> String {
 /// Reads a small JSON file; `None` if it does not exist.
 ///
 /// # Errors
-/// When it cannot be read or means nothing.
+/// Fails if the file cannot be read or parsed.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigError> {
     let text = match fs::read(path) {
         Ok(text) => text,
@@ -205,10 +205,10 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigEr
         .map_err(|source| ConfigError::Parse { path: path.to_owned(), source })
 }
 
-/// Writes a small JSON file for root alone, so that a reader sees the old or the new one and never a half.
+/// Atomically writes a small JSON file that only root can read.
 ///
 /// # Errors
-/// When it cannot be written.
+/// Fails if the file cannot be written.
 pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), ConfigError> {
     let failed = |source| ConfigError::Write { path: path.to_owned(), source };
     let text = serde_json::to_vec_pretty(value).map_err(|error| failed(error.into()))?;
@@ -225,31 +225,31 @@ fn make_dir(path: &Path, mode: u32) -> Result<(), ConfigError> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(failed)
 }
 
-/// A file or directory of the node that cannot be used.
+/// An error in accessing one of the node's files or directories.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// It is there but cannot be read.
+    /// The file exists but cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// The kernel's reason.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Its text means nothing.
+    /// The file cannot be parsed.
     #[error("{} is damaged", path.display())]
     Parse {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// Where in it.
+        /// The parse error, with its position.
         source: serde_json::Error,
     },
-    /// It cannot be written.
+    /// The file cannot be written.
     #[error("cannot write {}", path.display())]
     Write {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// The kernel's reason.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
@@ -257,42 +257,44 @@ pub enum ConfigError {
 /// The agents' UDP port.
 pub const AGENT_PORT: u16 = 7749;
 
-/// Where the state is kept unless a flag says otherwise.
+/// Default state directory.
 pub const STATE_DIR: &str = "/var/lib/homing";
 
-/// Where sockets are unless a flag says otherwise.
+/// Default run directory, which holds the sockets.
 pub const RUN_DIR: &str = "/run/homing";
 
-/// What the home warden of a process has among the files of wardens, by its kind.
+/// Returns the path of a file of a process's home warden. `kind` is the file name extension.
 #[must_use]
 pub fn home_warden_file(wardens: &Path, pid: u32, start_ticks: u64, kind: &str) -> PathBuf {
     wardens.join(format!("home-{pid}-{start_ticks}.{kind}"))
 }
 
-/// Beside a home warden's socket, a file that says why its family was lost. It is there before the processes end, and as
-/// long as they are not reaped; then the agent tells it and removes it.
+/// Extension of the file beside a home warden's socket that records why its family was lost. It is written before the
+/// processes exit and stays until they are reaped; then the agent reports the loss and removes it.
 pub const LOST_FILE: &str = "lost";
 
-/// The same for a loss that the agent has told already.
+/// Like [`LOST_FILE`], for a loss that the agent has already reported.
 pub const KNOWN_LOST_FILE: &str = "known-lost";
 
-/// Beside a home warden's socket, a file with the name of a program that has come home by itself, and on the next line what for. It is there
-/// until the agent tells it.
+/// Extension of the file beside a home warden's socket that names a program that came home by itself, with the reason
+/// on the next line. It exists until the agent has reported it.
 pub const CAME_HOME_FILE: &str = "came-home";
 
-/// Beside a guest warden's socket, a file that says that it has ended since home has not answered it.
+/// Extension of the file beside a guest warden's socket that records that the warden exited because home stopped
+/// responding.
 pub const UNHEARD_FILE: &str = "unheard";
 
-/// Beside a guest warden's socket, the CPU time of its family. It outlives the warden until an agent has read it.
+/// Extension of the file beside a guest warden's socket that holds its family's CPU time. It outlives the warden until
+/// an agent has read it.
 pub const CPU_TIME_FILE: &str = "cpu-time";
 
-/// The lease of a family that is away, in seconds, unless something else is asked for.
+/// Default lease of a family that is away, in seconds.
 pub const LEASE_S: u32 = 120;
 
-/// The wardens' UDP ports unless a flag says otherwise.
+/// Default UDP port range of the wardens.
 pub const WARDEN_PORTS: &str = "7750-8749";
 
-/// The longest host name label.
+/// Maximum length of a node name: that of a host name label.
 const NODE_NAME_BYTES_MAX: usize = 63;
 
 #[cfg(test)]

@@ -1,38 +1,38 @@
-//! What `homing` says to the shell when it ends, and how it says what went wrong.
+//! Exit codes and error reports of the `homing` command.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use transport::text;
 
-/// Every exit code that `homing` itself gives. A program started by `run` replaces `homing`, so its own code is
-/// never translated.
+/// The exit codes of `homing` itself. A program started by `run` replaces `homing`, so its own exit code is never
+/// translated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum ExitCode {
-    /// Done.
+    /// The command succeeded.
     Done = 0,
-    /// Failed; the reason is on standard error.
+    /// The command failed; the reason is on standard error.
     Failed = 1,
-    /// The command line makes no sense.
+    /// The command line is invalid.
     Usage = 2,
-    /// No such process or node.
+    /// The process or node does not exist.
     NotFound = 3,
-    /// Not allowed.
+    /// Permission was denied.
     NotAllowed = 4,
     /// The agent cannot be reached.
     NoAgent = 5,
-    /// The process cannot move now; `homing why` explains.
+    /// The process cannot migrate now; `homing why` explains the reason.
     Refused = 6,
-    /// Still under way when `--timeout` ended.
+    /// The operation was still in progress when `--timeout` expired.
     UnderWay = 7,
-    /// The other side is too old or too new.
+    /// The peer's version is too old or too new.
     Version = 8,
-    /// `run`: our error, before the program started.
+    /// `run` failed inside homing, before the program started.
     NotStarted = 125,
-    /// `run`: the program is there but cannot be executed.
+    /// `run` found the program but cannot execute it.
     NotExecutable = 126,
-    /// `run`: no such program.
+    /// `run` did not find the program.
     CommandNotFound = 127,
 }
 
@@ -42,35 +42,35 @@ impl From<ExitCode> for std::process::ExitCode {
     }
 }
 
-/// Why a verb did not do what was asked: what failed and where, why, and what to do next.
+/// A user-facing error: what failed and where, why, and what to do next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// How the command ends.
+    /// Exit code of the command.
     pub code: ExitCode,
-    /// What failed, and where.
+    /// Description of the operation that failed, and where.
     #[serde(serialize_with = "text::short")]
     pub what: String,
-    /// The reasons, the weightiest first.
+    /// The reasons, most important first.
     #[serde(serialize_with = "text::short_list")]
     pub why: Vec<String>,
-    /// What to do next, if something can be done.
+    /// Advice for the user, if there is any.
     pub next: Option<String>,
 }
 
 impl Failure {
-    /// Says what failed and where, with one reason.
+    /// Creates a failure with one reason.
     #[must_use]
     pub fn new(code: ExitCode, what: impl Into<String>, why: impl fmt::Display) -> Failure {
         Failure { code, what: what.into(), why: vec![why.to_string()], next: None }
     }
 
-    /// Says what failed and where, for an error with its whole chain of causes.
+    /// Creates a failure whose reason is an error with its chain of causes.
     #[must_use]
     pub fn from_error(code: ExitCode, what: impl Into<String>, error: &dyn std::error::Error) -> Failure {
         Failure::new(code, what, chain(error))
     }
 
-    /// Adds what to do next.
+    /// Adds advice on what to do next.
     #[must_use]
     pub fn next(mut self, next: impl Into<String>) -> Failure {
         self.next = Some(next.into());
@@ -92,7 +92,7 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// An error with its causes in one line, a cause left out where the text before it already says it.
+/// Formats an error and its causes on one line, omitting causes that the preceding text already contains.
 #[must_use]
 pub fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
@@ -108,7 +108,8 @@ pub fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// The status of a job whose body was lost with its node or warden: EX_TEMPFAIL of sysexits.h, "try again".
+/// Exit status of a job whose body was lost with its node or warden: `EX_TEMPFAIL` from sysexits.h, meaning "try
+/// again".
 pub const JOB_LOST: i32 = 75;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Hostile bytes in what a node reads of its machine: its own files, `/proc` and words of a command line.
+//! Fuzzes the parsers for a node's own files, `/proc` and command-line arguments.
 
 use fuzzing::{Outcome, choice, chosen, target, text};
 

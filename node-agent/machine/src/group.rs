@@ -1,19 +1,20 @@
-//! The control groups by which service managers end what they have started.
+//! Escapes the cgroup that a service manager kills when it stops the agent.
 //!
-//! Whoever stops an agent ends every process in its group, unless he is told better, and wardens and the parents of jobs
-//! are to go on. So each of them leaves that group as soon as it begins:
+//! By default a service manager kills every process in the agent's cgroup, but wardens and job parents must survive. So
+//! each of them leaves that cgroup as soon as it starts:
 //!
 //! ```text
 //! services
 //! ├── homing              the manager's: the agent
-//! └── homing-outlives     wardens, parents of jobs, and all that these start
+//! └── homing-outlives     wardens, job parents and their descendants
 //! ```
-//! It is beside the manager's, so that what limits the two together still does. The unit that comes with homing has its
-//! manager end the agent alone, and says so in [`KILL_MODE`]: there all stay, and its own limits hold for all.
+//! The new cgroup is a sibling of the service's, so limits on their common parent still apply. The unit that ships with
+//! homing makes the manager kill only the agent, and declares that in [`KILL_MODE_VARIABLE`]. In that case all
+//! processes stay, and the unit's limits apply to all of them.
 //! systemd is asked for a scope instead, because it must be the only writer of its tree.
 //!
-//! Only the trees of groups by which managers know processes matter: the one of version 2, and those of version 1 that have
-//! a name and limit nothing.
+//! Only hierarchies that managers use to track processes matter: the cgroup v2 hierarchy, and named v1 hierarchies
+//! without controllers.
 
 mod scope;
 
@@ -26,10 +27,10 @@ use std::path::{Path, PathBuf};
 
 use migration::arrive::groups::{Tree, entrance, is_systemd_booted};
 
-/// Moves this process, with all that it will start, out of the group in which a manager would end it with its agent. Where
-/// the group is, is written down in `records`, for whoever sweeps there.
+/// Moves this process, and thus its future children, out of the cgroup that a service manager would kill with the
+/// agent. The new cgroup's path is recorded in `records` for later cleanup.
 ///
-/// Where that is not allowed, as in most containers, it stays.
+/// If that is not permitted, as in most containers, the process stays where it is.
 #[must_use]
 pub fn outlive_agent(records: &Path) -> Outliving {
     if env::var_os(KILL_MODE).is_some_and(|mode| mode == KILLS_AGENT_ALONE) {
@@ -43,69 +44,69 @@ pub fn outlive_agent(records: &Path) -> Outliving {
     }
     let text = |path| fs::read_to_string(path).unwrap_or_default();
     let (mounts, groups) = (text("/proc/self/mountinfo"), text("/proc/self/cgroup"));
-    // One may be mounted several times.
+    // Use a set, because a hierarchy may be mounted several times.
     let moves: BTreeSet<Move> = mounts.lines().filter_map(|mount| Move::away(mount, &groups)).collect();
     let doors = moves.iter().filter_map(|one| {
-        // Whoever sweeps just now may take a new group for one that is left.
+        // Retry, because a concurrent cleanup may remove the new cgroup while it is still empty.
         let tried = (1..ATTEMPTS_MAX).map(|_| one.make()).find(Result::is_ok);
         let door = tried.unwrap_or_else(|| one.make());
         let from = one.from.display();
-        door.inspect_err(|error| tracing::warn!(%from, %error, "who ends the agent's group ends this, too"))
+        door.inspect_err(|error| tracing::warn!(%from, %error, "cannot leave the agent's cgroup; stopping the agent's service will kill this process too"))
             .ok()
     });
     let doors: Vec<Door> = doors.collect();
     if !doors.is_empty() {
         let paths: Vec<String> = doors.iter().map(|door| format!("{}\n", door.group.display())).collect();
         let record = records.join(format!("{}.{RECORD}", std::process::id()));
-        // An earlier process of this number may have been in another one.
+        // Append, because an earlier process with this PID may have recorded another cgroup.
         let written = File::options().create(true).append(true).open(&record);
         if let Err(error) = written.and_then(|mut file| file.write_all(paths.concat().as_bytes())) {
-            tracing::warn!(%error, "nobody will remove {}", paths.concat().trim_end());
+            tracing::warn!(%error, "cannot record the cgroup {}; it will not be cleaned up", paths.concat().trim_end());
         }
     }
     Outliving(doors)
 }
 
-/// Removes the groups written down in `records` that nobody is in any more.
+/// Removes the cgroups recorded in `records` that are empty.
 pub fn sweep(records: &Path) {
     let files = fs::read_dir(records).into_iter().flatten().flatten().map(|entry| entry.path());
     for record in files.filter(|path| path.extension().is_some_and(|kind| kind == RECORD)) {
         let paths = fs::read_to_string(&record).unwrap_or_default();
-        // The kernel keeps those that have a process.
+        // The kernel refuses to remove a cgroup that contains a process.
         let is_gone = |path: &str| match fs::remove_dir(path) {
             Err(error) => error.kind() == io::ErrorKind::NotFound,
             Ok(()) => true,
         };
         let left = paths.lines().filter(|path| !is_gone(path)).count();
         if left == 0 {
-            // It is tried again.
+            // On failure, the next cleanup tries again.
             let _ = fs::remove_file(record);
         }
     }
 }
 
-/// As long as this is there, its process is out of reach. Dropped at the end of the process, it takes the group away if
-/// that was the last one in it.
+/// Guard that keeps this process outside the agent's cgroup. Dropping it at exit removes the new cgroup if this was its
+/// last process.
 #[derive(Debug)]
 pub struct Outliving(Vec<Door>);
 
 #[derive(Debug)]
 struct Door {
     group: PathBuf,
-    /// Takes processes back.
+    /// The open process list of the original cgroup, used to move back.
     former: File,
 }
 
 impl Drop for Outliving {
     fn drop(&mut self) {
         for Door { group, former } in &mut self.0 {
-            // What has others in it, or cannot be left, stays for the agent to sweep.
+            // A cgroup that has other processes, or cannot be left, remains for the agent to clean up.
             let _ = former.write_all(b"0").and_then(|()| fs::remove_dir(group));
         }
     }
 }
 
-/// From the manager's group to one beside it.
+/// A move from the service's cgroup to a sibling.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Move {
     from: PathBuf,
@@ -113,8 +114,9 @@ struct Move {
 }
 
 impl Move {
-    /// From a line of `/proc/self/mountinfo` (proc_pid_mountinfo(5)) and the text of `/proc/self/cgroup`. There is none in a
-    /// tree by which no manager knows processes, and none from the root, which nobody ends.
+    /// Plans the move from a line of `/proc/self/mountinfo` (proc_pid_mountinfo(5)) and the contents of
+    /// `/proc/self/cgroup`. Returns `None` for a hierarchy that no manager uses for tracking, and for the root cgroup,
+    /// which is never killed.
     fn away(mount: &str, groups: &str) -> Option<Move> {
         let tree = Tree::mounted(mount)?;
         let name = match tree.is_version_2 {
@@ -127,7 +129,7 @@ impl Move {
         }
         let is_unit =
             |part: &&OsStr| UNITS.iter().any(|kind| part.as_encoded_bytes().ends_with(kind.as_bytes()));
-        // A unit may have groups of its own below it, and ends with all of them.
+        // A unit may have child cgroups, which are killed with it, so move next to the unit itself.
         let depth = own.iter().position(is_unit).or_else(|| own.len().checked_sub(1))?;
         let beside = tree.at.join(own[..depth].iter().collect::<PathBuf>());
         Some(Move { from: tree.at.join(own.iter().collect::<PathBuf>()), to: beside.join(GROUP) })
@@ -141,17 +143,17 @@ impl Move {
     }
 }
 
-/// The variable in which the agent's manager says, as systemd does in its units, what it ends with the agent.
+/// Environment variable in which the service manager declares what it kills with the agent, like systemd's `KillMode`.
 pub const KILL_MODE: &str = "HOMING_KILL_MODE";
 
 const KILLS_AGENT_ALONE: &str = "process";
 
 const GROUP: &str = "homing-outlives";
 
-/// What systemd ends whole.
+/// Suffixes of the unit types whose cgroups systemd kills as a whole.
 const UNITS: [&str; 2] = [".service", ".scope"];
 
-/// A file that names groups.
+/// Extension of the files that record cgroups.
 const RECORD: &str = "groups";
 
 const ATTEMPTS_MAX: u32 = 5;

@@ -1,18 +1,18 @@
-//! Who goes before the programs of a node.
+//! Raises the scheduling priority of homing's own processes above that of user programs.
 //!
-//! Where forty programs want one processor, an agent that gets as little of it as each of them cannot send any away. So
-//! agents go first all the time, wardens while they begin and while their family moves, and nobody else: what they start
-//! for users is given its usual place again. Where going first is not allowed, as in a container without `SYS_NICE`, all
-//! wait for their turn.
+//! If forty programs compete for one CPU, an agent with an equal share is too slow to migrate any of them. So agents
+//! always run at raised priority, and wardens do while they start and while their family migrates. Processes started
+//! for users are reset to normal priority. Where raising it is not permitted, as in a container without `SYS_NICE`,
+//! everything runs at normal priority.
 
 use rustix::process::setpriority_process;
 
-/// As long as this is there, the thread that made it goes first.
+/// Guard that keeps the creating thread at raised priority until it is dropped.
 #[derive(Debug)]
 pub struct Hurry(());
 
 impl Hurry {
-    /// From now on.
+    /// Raises the calling thread's priority.
     #[must_use]
     pub fn begin() -> Hurry {
         go_first();
@@ -26,22 +26,22 @@ impl Drop for Hurry {
     }
 }
 
-/// This thread, and those that it starts from now on.
+/// Raises the priority of this thread and of the threads and processes that it starts afterwards.
 pub fn go_first() {
     set(FIRST);
 }
 
-/// The same.
+/// Restores nice 0 for this thread and for the threads and processes that it starts afterwards.
 pub fn go_as_usual() {
     set(USUAL);
 }
 
 fn set(priority: i32) {
-    // Of this thread alone, as Linux has it.
+    // On Linux this affects only the calling thread.
     let _ = setpriority_process(None, priority);
 }
 
-/// As `nice` counts it: nine times the share of a usual program.
+/// The raised nice value, which gives nine times the CPU share of a normal program.
 const FIRST: i32 = -10;
 
 const USUAL: i32 = 0;

@@ -1,4 +1,4 @@
-//! Addresses for interfaces, by netlink, in the caller's network namespace.
+//! Lists and configures network interfaces and their addresses over netlink, in the caller's network namespace.
 
 use std::fs;
 use std::future::Future;
@@ -14,19 +14,19 @@ use rtnetlink::{Handle, LinkUnspec, new_connection};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// An IPv4 address in its network.
+/// An IPv4 address with its prefix length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Address {
-    /// The address.
+    /// The IPv4 address.
     pub ip: Ipv4Addr,
     /// Length of the network's prefix in bits.
     pub prefix: u8,
 }
 
-/// Sets `interface` up, with `address` if one is given.
+/// Brings `interface` up, and assigns `address` if one is given.
 ///
 /// # Errors
-/// [`InterfaceError`], the interface named.
+/// Returns an [`InterfaceError`] that names the interface.
 pub fn configure(interface: &str, address: Option<Address>) -> Result<(), InterfaceError> {
     netlink(|handle| async move {
         let index = index_of(&handle, interface).await?;
@@ -38,10 +38,10 @@ pub fn configure(interface: &str, address: Option<Address>) -> Result<(), Interf
     })
 }
 
-/// Removes `interface`, and its other end if it is one of a pair.
+/// Removes `interface`, and its peer if it is one end of a veth pair.
 ///
 /// # Errors
-/// [`InterfaceError`], the interface named.
+/// Returns an [`InterfaceError`] that names the interface.
 pub fn remove(interface: &str) -> Result<(), InterfaceError> {
     netlink(|handle| async move {
         let index = index_of(&handle, interface).await?;
@@ -50,7 +50,7 @@ pub fn remove(interface: &str) -> Result<(), InterfaceError> {
     })
 }
 
-/// All IPv4 addresses of this network namespace.
+/// Returns all IPv4 addresses of this network namespace.
 ///
 /// # Errors
 /// [`InterfaceError::List`].
@@ -62,7 +62,7 @@ pub fn addresses() -> Result<Vec<Ipv4Addr>, InterfaceError> {
     })
 }
 
-/// The addresses of this network namespace by which others may reach it, those of IPv4 first.
+/// Returns the addresses of this network namespace that other machines may be able to reach, IPv4 first.
 ///
 /// # Errors
 /// [`InterfaceError::List`].
@@ -78,7 +78,7 @@ pub fn outside_addresses() -> Result<Vec<IpAddr>, InterfaceError> {
     Ok(addresses)
 }
 
-/// The address that a message is about, if it is one for the whole network that stays for a while.
+/// Returns the address in a netlink message if it has global scope and is not tentative, deprecated or temporary.
 fn lasting(message: &AddressMessage) -> Option<IpAddr> {
     let (scope, flags) = (message.header.scope, message.header.flags);
     let is_passing = flags.intersects(AddressHeaderFlags::Tentative | AddressHeaderFlags::Deprecated)
@@ -90,7 +90,7 @@ fn lasting(message: &AddressMessage) -> Option<IpAddr> {
         AddressAttribute::Local(ip) => Some(*ip),
         _ => None,
     });
-    // Only the ends of a tunnel have both, and the other one is the peer's.
+    // Fall back to `Address`. On a point-to-point link it is the peer's address, so `Local` takes precedence.
     own.or_else(|| {
         message.attributes.iter().find_map(|attribute| match attribute {
             AddressAttribute::Address(ip) => Some(*ip),
@@ -99,7 +99,8 @@ fn lasting(message: &AddressMessage) -> Option<IpAddr> {
     })
 }
 
-/// Bridges for the containers of this machine: their networks have the same addresses on every machine, and none leads out.
+/// Returns the indices of bridges without a physical port, such as container bridges. Their addresses are the same on
+/// every machine and are not reachable from outside.
 fn inner_bridges() -> Vec<u32> {
     let interfaces = fs::read_dir("/sys/class/net").into_iter().flatten().flatten().map(|entry| entry.path());
     let is_inner = |interface: &PathBuf| {
@@ -110,11 +111,11 @@ fn inner_bridges() -> Vec<u32> {
     interfaces.filter(is_inner).filter_map(index).collect()
 }
 
-/// What could not be done with an interface.
+/// An error in an operation on a network interface.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "each text says it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum InterfaceError {
-    #[error("cannot talk to the kernel about interfaces (netlink)")]
+    #[error("cannot open a netlink socket")]
     Netlink(#[source] io::Error),
     #[error("no interface {interface} in this network namespace")]
     Missing { interface: String, source: rtnetlink::Error },
@@ -126,7 +127,7 @@ pub enum InterfaceError {
     List(#[source] rtnetlink::Error),
 }
 
-/// Runs `work` with a netlink connection of its own, on a thread of its own: callers may be inside a runtime.
+/// Runs `work` with a new netlink connection on a separate thread, because the caller may be inside a tokio runtime.
 fn netlink<T: Send, F: Future<Output = Result<T, InterfaceError>>>(
     work: impl FnOnce(Handle) -> F + Send,
 ) -> Result<T, InterfaceError> {
@@ -138,7 +139,7 @@ fn netlink<T: Send, F: Future<Output = Result<T, InterfaceError>>>(
             work(handle).await
         })
     };
-    thread::scope(|scope| scope.spawn(session).join().expect("a netlink session does not panic"))
+    thread::scope(|scope| scope.spawn(session).join().expect("the netlink thread must not panic"))
 }
 
 async fn index_of(handle: &Handle, interface: &str) -> Result<u32, InterfaceError> {

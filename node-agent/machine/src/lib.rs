@@ -1,5 +1,5 @@
-//! What every process of homing knows of the machine that it runs on: its processes, users and addresses, and where a
-//! node keeps its files; and what they say when they end.
+//! Access to the local machine, shared by all of homing's processes: its processes, users and addresses, the node's
+//! files, and exit codes.
 #![forbid(unsafe_code)]
 
 pub mod address;

@@ -1,4 +1,4 @@
-//! How a job's parent learns that one of its descendants was lost with its guest.
+//! Notifies a job's parent that one of its descendants was lost with its guest.
 //!
 //! The script that waits for the process may ignore its status, and no agent need be running. So the parent creates a file
 //! named after itself in the wardens' directory, and the home warden writes the reason into the file of any ancestor of
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use crate::proc::{self, Process};
 
-/// Receives the losses among the descendants of one process. The file is removed on drop.
+/// A file that receives loss reports about the descendants of one process. It is removed on drop.
 #[derive(Debug)]
 pub struct Inbox(PathBuf);
 
@@ -34,7 +34,7 @@ impl Inbox {
 
 impl Drop for Inbox {
     fn drop(&mut self) {
-        // `sweep` removes it otherwise.
+        // If this fails, `remove_stale` removes the file later.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -57,7 +57,7 @@ pub fn sweep(wardens: &Path) {
     for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION)) {
         let owner = path.file_stem().and_then(|stem| stem.to_str()?.strip_prefix("job-")?.split('-').next());
         if owner.is_none_or(|pid| matches!(Path::new("/proc").join(pid).try_exists(), Ok(false))) {
-            // The next sweep tries again.
+            // On failure, the next cleanup tries again.
             let _ = fs::remove_file(path);
         }
     }
@@ -69,7 +69,7 @@ fn path_of(wardens: &Path, process: &Process) -> PathBuf {
 
 const EXTENSION: &str = "losses";
 
-/// Bounds the walk from a process up to its job's parent.
+/// Maximum number of ancestors visited between a process and its job's parent.
 const ANCESTORS_MAX: usize = 4096;
 
 #[cfg(test)]

@@ -47,10 +47,10 @@ impl fmt::Display for Mark {
     }
 }
 
-/// Far above any limit that a user would set on purpose.
+/// Base value of all marks, far above any limit that a user would set on purpose.
 const BASE: u64 = 1 << 62;
 
-/// `PID_MAX_LIMIT` is 2^22.
+/// Number of bits for the PID: `PID_MAX_LIMIT` is 2^22.
 const PID_BITS: u32 = 22;
 
 #[cfg(test)]

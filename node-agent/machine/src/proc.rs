@@ -1,4 +1,4 @@
-//! What `/proc` tells about processes and about this machine.
+//! Reads information about processes and this machine from `/proc`.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -16,28 +16,28 @@ mod memory;
 pub use accounts::{groups_here, groups_of, home_directory, is_in_group, user_id, user_name, user_names};
 pub use memory::Memory;
 
-/// A process at one moment.
+/// A snapshot of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Process {
-    /// In this pid namespace.
+    /// PID in the caller's PID namespace.
     pub pid: u32,
-    /// The process that started it, or that has taken it over.
+    /// PID of the parent process.
     pub parent: u32,
-    /// Its process group.
+    /// Process group ID.
     pub group: u32,
-    /// `/proc/PID/comm`.
+    /// Command name, as in `/proc/PID/comm`.
     pub comm: String,
-    /// Real, effective and saved user.
+    /// Real, effective and saved user IDs.
     pub uids: [u32; 3],
-    /// Real, effective and saved group.
+    /// Real, effective and saved group IDs.
     pub gids: [u32; 3],
-    /// Whether it may have any capability.
+    /// Whether the process may have any permitted capability.
     pub capable: bool,
-    /// Processor time used so far, in clock ticks.
+    /// CPU time used so far, in clock ticks.
     pub cpu_ticks: u64,
-    /// CPU time of the children that it has waited for, in clock ticks.
+    /// CPU time of the children that the process has waited for, in clock ticks.
     pub children_cpu_ticks: u64,
-    /// Threads.
+    /// Number of threads.
     pub threads: u32,
     /// Start time in clock ticks since boot.
     pub start_ticks: u64,
@@ -47,16 +47,16 @@ pub struct Process {
     pub anon_bytes: u64,
     /// The part of the resident memory that is shared memory, in bytes.
     pub shmem_bytes: u64,
-    /// The process that traces it; 0 if none does.
+    /// PID of the tracer; 0 if the process is not traced.
     pub tracer: u32,
-    /// True between its death and its parent's `wait`.
+    /// Whether the process has exited but has not been reaped.
     pub zombie: bool,
-    /// It has no memory and never moves: a kernel thread, or a process in its exit.
+    /// Whether the process has no address space and so never migrates: a kernel thread, or an exiting process.
     pub kernel: bool,
 }
 
 impl Process {
-    /// True if all its user ids are `uid`: only then has that user a right over it.
+    /// Returns whether all user IDs of the process are `uid`. Only then may that user control it.
     #[must_use]
     pub fn belongs_to(&self, uid: u32) -> bool {
         self.uids == [uid; 3]
@@ -68,27 +68,28 @@ impl Process {
         self.anon_bytes + self.shmem_bytes
     }
 
-    /// Which rights it has that its user does not have, if any: those of uid 0, or of the file that it was started from.
+    /// Describes the privileges that the process has beyond its user's, if any: those of uid 0, or those granted by its
+    /// executable.
     #[must_use]
     pub fn privilege(&self) -> Option<&'static str> {
         let is_one = |ids: [u32; 3]| ids == [ids[0]; 3];
         match self {
             _ if self.uids.contains(&0) => Some("it runs as uid 0"),
-            _ if !is_one(self.uids) => Some("it runs with the rights of another user"),
-            _ if !is_one(self.gids) => Some("it runs with the rights of another group"),
+            _ if !is_one(self.uids) => Some("it runs with the privileges of another user"),
+            _ if !is_one(self.gids) => Some("it runs with the privileges of another group"),
             _ if self.capable => Some("it has capabilities"),
             _ => None,
         }
     }
 }
 
-/// Reads a process; `None` if there is none of this pid.
+/// Reads a process. Returns `None` if there is no process with this PID.
 #[must_use]
 pub fn process(pid: u32) -> Option<Process> {
     process_of(pid, &stat(pid)?)
 }
 
-/// The process whose line of [`stat`] this is.
+/// Reads a process, reusing the line that [`stat`] returned for it.
 #[must_use]
 pub fn process_of(pid: u32, stat: &str) -> Option<Process> {
     let status = procfs::text(format!("/proc/{pid}/status")).ok()?;
@@ -104,13 +105,13 @@ pub fn has_ended(pid: u32) -> bool {
     process(pid).is_none_or(|process| process.zombie || process.kernel && !is_kernel_thread())
 }
 
-/// `/proc/PID/stat`. As long as it says the same, the process has had less than one clock tick of a processor.
+/// Reads `/proc/PID/stat`. While it stays unchanged, the process has used less than one clock tick of CPU time.
 #[must_use]
 pub fn stat(pid: u32) -> Option<String> {
     short(&format!("/proc/{pid}/stat"))
 }
 
-/// A file of the kernel that one read gives whole; a third of what it costs to read to its end.
+/// Reads a small kernel file with a single `read`, which costs a third of reading until EOF.
 #[must_use]
 pub fn short(path: &str) -> Option<String> {
     let mut buffer = [0; SHORT_BYTES_MAX];
@@ -118,14 +119,14 @@ pub fn short(path: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&buffer[..length]).into_owned())
 }
 
-/// All processes of this pid namespace.
+/// Returns all processes in this PID namespace.
 #[must_use]
 pub fn processes() -> Vec<Process> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| process(entry.file_name().to_str()?.parse().ok()?)).collect()
 }
 
-/// A process's command line with blanks between its arguments, or its short name if it has none.
+/// Returns a process's command line with spaces between the arguments, or its command name if that is empty.
 #[must_use]
 pub fn command_line(process: &Process) -> String {
     let bytes = fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
@@ -134,16 +135,16 @@ pub fn command_line(process: &Process) -> String {
     if line.trim().is_empty() { process.comm.clone() } else { line.trim_end().to_owned() }
 }
 
-/// Which network namespace a process is in, as the kernel numbers them; 0 means this agent's own process.
+/// Returns the inode number of a process's network namespace. PID 0 means the calling process.
 ///
 /// # Errors
-/// When the process is gone or its namespace may not be seen.
+/// Fails if the process has exited or its namespace may not be inspected.
 pub fn network_namespace(pid: u32) -> io::Result<u64> {
     let path = if pid == 0 { "/proc/self/ns/net".into() } else { format!("/proc/{pid}/ns/net") };
     Ok(fs::metadata(path)?.ino())
 }
 
-/// True as long as this very process lives. Cheaper than [`process`], which tells more.
+/// Returns whether the process with this PID and start time is alive. Cheaper than [`process`].
 #[must_use]
 pub fn lives(pid: u32, start_ticks: u64) -> bool {
     let stat = stat(pid).unwrap_or_default();
@@ -160,7 +161,7 @@ pub fn parent_and_start(pid: u32) -> Option<(u32, u64)> {
     Some((fields.nth(1)?.parse().ok()?, fields.nth(17)?.parse().ok()?))
 }
 
-/// How long ago a process started, by its start time in clock ticks since boot.
+/// Returns the age of a process, given its start time in clock ticks since boot.
 #[must_use]
 pub fn age(start_ticks: u64) -> Option<Duration> {
     let now = Duration::from_nanos(u64::try_from(clock::boottime_ns().ok()?).ok()?);
@@ -173,41 +174,41 @@ pub fn now_ticks() -> u64 {
     clock::boottime_ns().map_or(0, |ns| ns.unsigned_abs() / (1_000_000_000 / TICKS_PER_S))
 }
 
-/// What this thread has used so far: how busy others keep the machine does not matter.
+/// Returns the CPU time that this thread has used, which does not depend on the machine's load.
 #[must_use]
 pub fn processor_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
-/// A number that only processes of this machine and this boot share.
+/// Returns the boot ID, which is unique to this machine and this boot.
 #[must_use]
 pub fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
 
-/// Memory that programs could still get without swapping, in bytes.
+/// Returns the memory that is available without swapping, in bytes.
 #[must_use]
 pub fn memory_free_bytes() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     field(&text, "MemAvailable:").map_or(0, |kib| kib.saturating_mul(1024))
 }
 
-/// Memory of this machine, in bytes.
+/// Returns the total memory of this machine, in bytes.
 #[must_use]
 pub fn memory_bytes() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     field(&text, "MemTotal:").map_or(0, |kib| kib.saturating_mul(1024))
 }
 
-/// What this machine's processor offers to programs.
+/// Returns the features of this machine's CPU.
 #[must_use]
 pub fn cpu() -> CpuNeeds {
     CpuNeeds::of_this_machine()
 }
 
 pub(crate) fn parse(pid: u32, stat: &str, status: &str) -> Option<Process> {
-    // The name is in parentheses and may hold any character, parentheses and line ends too.
+    // The name is in parentheses and may contain any character, including parentheses and newlines.
     let comm = stat.get(stat.find('(')? + 1..stat.rfind(')')?)?;
     let fields: Vec<&str> = stat.get(stat.rfind(')')? + 1..)?.split_whitespace().collect();
     let number = |index: usize| fields.get(index)?.parse::<u64>().ok();
@@ -245,20 +246,20 @@ fn field(text: &str, name: &str) -> Option<u64> {
 /// Clock ticks per second in every `/proc` file, fixed for x86_64.
 pub const TICKS_PER_S: u64 = 100;
 
-/// More than any line of numbers has.
+/// Buffer size for small kernel files, larger than any `stat` line.
 const SHORT_BYTES_MAX: usize = 2048;
 
-/// Bytes of a command line that are shown.
+/// Maximum number of bytes of a command line that are shown.
 const COMMAND_BYTES_MAX: usize = 4096;
 
-/// Now, in milliseconds since 1970-01-01 UTC.
+/// Returns the current time in milliseconds since the Unix epoch.
 #[must_use]
 pub fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// An amount of memory for people to read.
+/// Formats an amount of memory in MiB for display.
 #[must_use]
 pub fn mib(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))

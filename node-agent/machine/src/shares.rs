@@ -1,6 +1,7 @@
 //! Divides a limited resource among users, so that a user who reaches the limit leaves some for the others.
 //!
-//! A user may hold two thirds of what the other users leave, up to a fixed maximum. A user's first claim only has to be free.
+//! A user may hold two thirds of what the other users leave, up to a fixed maximum. A user's first claim may take all
+//! that is free.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,11 +9,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use thiserror::Error;
 use tokio::sync::oneshot;
 
-/// The account of one resource. Clones refer to the same account.
+/// Per-user accounting of one resource. Clones share the same account.
 #[derive(Clone, Debug)]
 pub struct Shares(Arc<Mutex<Account>>);
 
-/// An amount that a user holds until this is dropped.
+/// An amount of the resource that a user holds until this is dropped.
 #[derive(Debug)]
 #[must_use]
 pub struct Claim {
@@ -21,13 +22,13 @@ pub struct Claim {
     amount: u64,
 }
 
-/// A claim was refused.
+/// The error for a claim that exceeds the user's share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the user holds {held} and may hold {allowed}")]
+#[error("per-user limit exceeded: {held} in use, {allowed} allowed")]
 pub struct Exceeded {
-    /// What the user holds.
+    /// The amount that the user currently holds.
     pub held: u64,
-    /// The user's share, given what the others hold now.
+    /// The user's share, given what the other users currently hold.
     pub allowed: u64,
 }
 
@@ -35,7 +36,7 @@ pub struct Exceeded {
 struct Account {
     free: u64,
     per_user: u64,
-    /// Has no entries of zero.
+    /// The amount held by each user. Users who hold nothing have no entry.
     held: HashMap<u32, u64>,
     /// The callers of [`Shares::wait`] whose user has no unit left, oldest first. Has no empty queues.
     waiting: HashMap<u32, VecDeque<oneshot::Sender<Claim>>>,
@@ -49,10 +50,10 @@ impl Shares {
         Shares(Arc::new(Mutex::new(account)))
     }
 
-    /// Takes `amount` from the share of a user.
+    /// Claims `amount` from a user's share.
     ///
     /// # Errors
-    /// When it does not fit into that share.
+    /// Fails if the amount exceeds the user's share.
     pub fn claim(&self, uid: u32, amount: u64) -> Result<Claim, Exceeded> {
         let mut claim = Claim { shares: self.clone(), uid, amount: 0 };
         claim.grow(amount).map(|()| claim)
@@ -98,7 +99,7 @@ impl Claim {
     /// Adds `amount` to this claim.
     ///
     /// # Errors
-    /// When it does not fit into the user's share; the claim is unchanged then.
+    /// Fails, leaving the claim unchanged, if the amount exceeds the user's share.
     pub fn grow(&mut self, amount: u64) -> Result<(), Exceeded> {
         if amount == 0 {
             return Ok(());

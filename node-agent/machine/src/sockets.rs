@@ -1,4 +1,4 @@
-//! The sockets of this network namespace, as sock_diag(7) tells them, and who has them open.
+//! Lists the sockets of this network namespace with sock_diag(7), and finds the processes that have them open.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
@@ -14,19 +14,19 @@ use rustix::net::{
 /// A Unix socket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Socket {
-    /// What `fstat` and `/proc/PID/fd` know it by.
+    /// Inode number, as shown by `fstat` and `/proc/PID/fd`.
     pub inode: u32,
-    /// The one at its other end, once that is accepted.
+    /// Inode of the peer socket, once the connection is accepted.
     pub peer: Option<u32>,
-    /// The file that it, or the socket that accepted it, is bound to.
+    /// The file that this socket, or the listener that accepted it, is bound to.
     pub file: Option<File>,
-    /// If it listens, how many connections wait to be accepted.
+    /// For a listening socket, the number of connections that wait to be accepted.
     pub backlog: Option<u32>,
-    /// So much of what it has sent is unread that `poll` does not call it writable.
+    /// Whether so much sent data is unread that `poll` does not report the socket as writable.
     pub is_congested: bool,
 }
 
-/// The file of a socket, by as much of its numbers as the kernel tells.
+/// Identifies a socket file by device and inode, truncated to the width that sock_diag reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct File {
     device: u32,
@@ -34,7 +34,7 @@ pub struct File {
 }
 
 impl File {
-    /// From the numbers of `stat`.
+    /// Converts the device and inode numbers from `stat`.
     #[must_use]
     pub fn new(device: u64, inode: u64) -> File {
         File {
@@ -44,13 +44,13 @@ impl File {
     }
 }
 
-/// All Unix sockets; none on a kernel without `unix_diag`.
+/// Returns all Unix sockets, or none on a kernel without `unix_diag`.
 #[must_use]
 pub fn all() -> Vec<Socket> {
     unix(None).unwrap_or_default()
 }
 
-/// The one at the other end of this descriptor.
+/// Returns the peer of a connected Unix socket.
 #[must_use]
 pub fn peer_of(socket: impl AsFd) -> Option<Socket> {
     by_inode(by_inode(u32::try_from(rustix::fs::fstat(socket).ok()?.st_ino).ok()?)?.peer?)
@@ -62,7 +62,7 @@ pub fn by_inode(inode: u32) -> Option<Socket> {
     unix(Some(inode)).ok()?.pop()
 }
 
-/// Returns the `sun_path` of every Unix socket that is bound, as `recvmsg` reports it of a sender.
+/// Returns the `sun_path` of every bound Unix socket, in the form in which `recvmsg` reports a sender's address.
 #[must_use]
 pub fn bound_addresses() -> HashSet<Vec<u8>> {
     let request = [AddressFamily::UNIX.as_raw().into(), u32::MAX, 0, UDIAG_SHOW_NAME, u32::MAX, u32::MAX];
@@ -76,17 +76,17 @@ pub fn bound_addresses() -> HashSet<Vec<u8>> {
 /// One end of a TCP connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tcp {
-    /// As that of a [`Socket`].
+    /// Inode number of the socket.
     pub inode: u32,
-    /// Its own address.
+    /// Local address.
     pub near: SocketAddr,
-    /// That of the other end.
+    /// Remote address.
     pub far: SocketAddr,
-    /// What it has received so far.
+    /// Number of bytes received so far.
     pub received_bytes: u64,
 }
 
-/// All that are established.
+/// Returns all established TCP connections.
 #[must_use]
 pub fn tcp() -> Vec<Tcp> {
     let of_family = |family: AddressFamily| {
@@ -98,19 +98,19 @@ pub fn tcp() -> Vec<Tcp> {
     [AddressFamily::INET, AddressFamily::INET6].into_iter().flat_map(of_family).flatten().collect()
 }
 
-/// What a descriptor is an end of, by its inode.
+/// The kernel object that a descriptor refers to, identified by inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Open {
-    /// Of any family.
+    /// A socket of any address family.
     Socket(u64),
-    /// A pipe, and whether it is written.
+    /// A pipe, and whether this is its write end.
     Pipe(u64, bool),
     /// An epoll instance; all have the same inode.
     Epoll,
 }
 
 impl Open {
-    /// From an entry of `/proc/PID/fd`.
+    /// Parses a symlink in `/proc/PID/fd`.
     #[must_use]
     pub fn at(link: &Path) -> Option<Open> {
         match link.read_link().ok()?.to_str()?.strip_suffix(']')?.split_once(":[")? {
@@ -123,7 +123,7 @@ impl Open {
         }
     }
 
-    /// Of a socket or a pipe.
+    /// Returns the inode of a socket or pipe.
     #[must_use]
     pub fn inode(self) -> Option<u64> {
         match self {
@@ -133,7 +133,7 @@ impl Open {
     }
 }
 
-/// All such descriptors of a process, with their numbers.
+/// Returns the socket, pipe and epoll descriptors of a process, with their numbers.
 pub fn open_in(pid: u32) -> impl Iterator<Item = (i32, Open)> {
     fs::read_dir(format!("/proc/{pid}/fd"))
         .into_iter()
@@ -143,7 +143,7 @@ pub fn open_in(pid: u32) -> impl Iterator<Item = (i32, Open)> {
 }
 
 fn unix(inode: Option<u32>) -> io::Result<Vec<Socket>> {
-    // In any state, with any cookie.
+    // Match sockets in any state and with any cookie.
     let request =
         [AddressFamily::UNIX.as_raw().into(), u32::MAX, inode.unwrap_or(0), SHOWN, u32::MAX, u32::MAX];
     ask(&request, inode.is_none(), parse_unix)
@@ -174,7 +174,7 @@ fn ask<T>(request: &[u32], is_dump: bool, parse: impl Fn(&[u8]) -> T) -> io::Res
     Ok(sockets)
 }
 
-/// An `nlmsghdr`, a `unix_diag_msg` and attributes.
+/// Parses an `nlmsghdr` followed by a `unix_diag_msg` and attributes.
 fn parse_unix(message: &[u8]) -> Socket {
     let listens = message.get(18) == Some(&TCP_LISTEN);
     let mut socket = Socket { inode: word(message, 5), ..Socket::default() };
@@ -193,7 +193,7 @@ fn parse_unix(message: &[u8]) -> Socket {
     socket
 }
 
-/// An `nlmsghdr`, an `inet_diag_msg` and attributes.
+/// Parses an `nlmsghdr` followed by an `inet_diag_msg` and attributes.
 fn parse_tcp(message: &[u8], family: AddressFamily) -> Option<Tcp> {
     let address = |port: usize, ip: usize| {
         let ip = message.get(ip..)?;
@@ -209,7 +209,7 @@ fn parse_tcp(message: &[u8], family: AddressFamily) -> Option<Tcp> {
     Some(Tcp { inode: word(message, 21), near: address(20, 24)?, far: address(22, 40)?, received_bytes })
 }
 
-/// Messages and attributes alike begin with their length.
+/// Splits a buffer into netlink messages or attributes, both of which start with their length.
 fn records(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let length = (word(bytes, 0) & 0xffff) as usize;
@@ -225,7 +225,7 @@ fn word(bytes: &[u8], index: usize) -> u32 {
 
 const REPLY_BYTES_MAX: usize = 32 << 10;
 
-// Of linux/netlink.h, sock_diag.h, inet_diag.h, tcp.h and unix_diag.h.
+// Constants from linux/netlink.h, sock_diag.h, inet_diag.h, tcp.h and unix_diag.h.
 const NLM_F_REQUEST: u32 = 1;
 const NLM_F_DUMP: u32 = 0x300;
 const SOCK_DIAG_BY_FAMILY: u32 = 20;

@@ -4,10 +4,10 @@
 //! path is resolved once, to a [`Handle`], and every check and every use goes through that descriptor. There are two ways
 //! to get one:
 //!
-//! - [`Handle::beneath`] stays below a directory and follows no link;
+//! - [`Handle::open_beneath`] stays below a directory and follows no link;
 //! - [`Handle::resolve_as`] follows links, with the permissions of a user.
 //!
-//! [`Credentials::apply`] runs any other file operation with those permissions.
+//! [`Credentials::run_as`] runs any other file operation with those permissions.
 
 use std::fs::{self, File, Metadata, ReadDir};
 use std::io;
@@ -22,7 +22,8 @@ mod credentials;
 
 pub use credentials::Credentials;
 
-/// An `O_PATH` descriptor: it refers to one file, whatever happens to its name, and has no effect on a FIFO or a device.
+/// An `O_PATH` descriptor. It keeps referring to the same file whatever happens to its name, and opening it has no side
+/// effects on a FIFO or device.
 #[derive(Debug)]
 pub struct Handle {
     file: File,
@@ -33,7 +34,7 @@ impl Handle {
     /// Opens a path that only root can change.
     ///
     /// # Errors
-    /// Those of open(2).
+    /// Returns the errors of open(2).
     pub fn trusted(path: &Path) -> io::Result<Handle> {
         Handle::open(CWD, path, OFlags::empty(), ResolveFlags::empty())
     }
@@ -41,7 +42,8 @@ impl Handle {
     /// Opens a path below this directory. If its last component is a link, the handle refers to the link itself.
     ///
     /// # Errors
-    /// Those of openat2(2): ELOOP for a link among the directories, EXDEV for a path that leaves this directory.
+    /// Returns the errors of openat2(2): ELOOP if a directory component is a symlink, EXDEV if the path leaves this
+    /// directory.
     pub fn beneath(&self, path: &Path) -> io::Result<Handle> {
         Handle::open(self.as_fd(), path, OFlags::NOFOLLOW, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS)
     }
@@ -51,7 +53,7 @@ impl Handle {
     /// Links such as `/proc/self/fd/N` are refused, since they would lead to the caller's own files.
     ///
     /// # Errors
-    /// Those of openat2(2) and of [`Credentials::apply`].
+    /// Returns the errors of openat2(2) and of [`Credentials::run_as`].
     pub fn resolve_as(&self, user: &Credentials, path: &Path) -> io::Result<Handle> {
         user.apply(|| Handle::open(self.as_fd(), path, OFlags::empty(), ResolveFlags::NO_MAGICLINKS))
     }
@@ -71,20 +73,21 @@ impl Handle {
     /// Returns the content of this symbolic link.
     ///
     /// # Errors
-    /// Those of readlinkat(2).
+    /// Returns the errors of readlinkat(2).
     pub fn link_target(&self) -> io::Result<PathBuf> {
         Ok(std::ffi::OsString::from_vec(readlinkat(self, "", Vec::new())?.into_bytes()).into())
     }
 
-    /// Lists this directory. Open its entries with [`Handle::beneath`], not by their paths.
+    /// Lists this directory. Open its entries with [`Handle::open_beneath`], not by their paths.
     ///
     /// # Errors
-    /// Those of opendir(3).
+    /// Returns the errors of opendir(3).
     pub fn entries(&self) -> io::Result<ReadDir> {
         fs::read_dir(self.path())
     }
 
-    /// Returns a path to this very file, for calls that take no descriptor. It is valid as long as the handle.
+    /// Returns a `/proc/self/fd` path to this file, for calls that take no descriptor. It is valid for the lifetime of
+    /// the handle.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
@@ -127,7 +130,7 @@ mod tests {
 
     use super::*;
 
-    /// A directory with `private/file` and `link`, which leads to `private`.
+    /// Creates a directory that contains `private/file`, and `link`, which points to `private`.
     fn tree() -> (tempfile::TempDir, Handle) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();

@@ -1,8 +1,8 @@
-//! Which process runs where, and what nodes tell each other of their load: pure code, without clock, socket or chance.
+//! The load-balancing policy and the load gossip protocol. Pure logic, with no clock, socket or source of randomness.
 //!
-//! `node_agent` has both modules as its own. They are a crate so that they are optimised where the rest of the agent is
-//! not: the simulator of `cluster-tests` runs them for thousands of nodes, and a [reference](balance::reference) that is
-//! not optimised finds every machine slow.
+//! `node_agent` re-exports both modules. They form a separate crate so that they can be optimized when the rest of the
+//! agent is not: the simulator in `cluster-tests` runs them for thousands of nodes, and an unoptimized
+//! [benchmark](balance::reference) would rate every machine as slow.
 #![forbid(unsafe_code)]
 
 pub mod balance;

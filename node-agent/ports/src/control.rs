@@ -1,4 +1,5 @@
-//! What the relay is told and asked at its socket. It outlives upgrades of the agent, so these messages never grow.
+//! The protocol of the relay's control socket. The relay outlives agent upgrades, so these messages must never gain
+//! fields.
 
 use std::io;
 use std::net::IpAddr;
@@ -16,75 +17,78 @@ use transport::text::Text;
 use crate::names::{Contact, HOME, Listing, Port};
 use crate::users::{Party, Trust, User};
 
-/// The first message of a conversation.
+/// The first message on a control connection.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Question {
-    /// From the agent, which goes on with [`ToRelay`] and hears [`FromRelay`].
+    /// Attaches the agent, which then sends [`ToRelay`] and receives [`FromRelay`] messages.
     Attach(NodeId, Vec<Trust>),
-    /// Answered by a [`Row`] for each port.
+    /// Lists all ports. The reply is one [`PortRow`] for each port.
     List,
-    /// For whom is your socket with this inode? Answered by an `Option<Party>`.
+    /// Asks which client the relay's socket with this inode represents. The reply is an `Option<PeerProcess>`.
     Who(u32),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToRelay {
-    /// Without a listing the last one holds: an agent that was started anew has heard none.
+    /// Updates a node. Without a listing the previous one stays valid, because a restarted agent has not received any
+    /// yet.
     Node(Member, Option<Listing>),
-    /// All others have left the cluster.
+    /// The full member list. Nodes that are not in it have left the cluster.
     Members(Vec<NodeId>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum FromRelay {
     Contact(Contact),
-    /// For `homing events`.
+    /// A message for `homing events`.
     Notice(Text),
 }
 
-/// A node, as this one's agent sees it.
+/// A cluster node as the local agent sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Who it is.
+    /// Node ID.
     pub id: NodeId,
-    /// The name of its directory.
+    /// Node name, which is also the name of its ports directory.
     pub name: String,
-    /// Where it is reached.
+    /// IP address of the node.
     pub ip: IpAddr,
-    /// The round trip to its agent, in steps so coarse that it seldom changes; `None` while that does not answer.
+    /// Round-trip time to the node's agent, rounded so coarsely that it seldom changes; `None` while that agent is
+    /// unreachable.
     pub distance: Option<u32>,
 }
 
-/// A port, for those who look.
+/// One entry in the cluster-wide list of ports.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Row {
-    /// The name of its home.
+    /// Name of the port's home node.
     pub home: String,
-    /// As it is listed.
+    /// The port as its home lists it.
     pub port: Port,
-    /// `None` if its home does not answer.
+    /// Usage of the port; `None` if its home does not respond.
     pub usage: Option<Usage>,
 }
 
-/// What only its home knows of a port.
+/// Usage information for a port, which only its home can collect.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Usage {
-    /// Who holds its socket.
+    /// The process that holds the port's socket.
     pub server: Option<Party>,
-    /// One for each connection.
+    /// One entry for each connection.
     pub clients: Vec<Client>,
-    /// From and to other nodes, in the last second; the kernel counts none within one.
+    /// Messages from and to other nodes in the last second. Local messages are missing, because the kernel does not
+    /// count them.
     pub messages_per_s: u64,
 }
 
 /// One connection to a port.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Client {
-    /// Who has made it.
+    /// The process that made the connection.
     pub party: Party,
-    /// Tells it from the others.
+    /// Socket inode that identifies the connection.
     pub inode: u64,
-    /// So far, in both directions, if it is relayed.
+    /// Bytes transferred so far in both directions, if the connection is relayed.
     pub bytes: Option<u64>,
 }
 
@@ -107,16 +111,16 @@ impl Row {
 }
 
 impl Usage {
-    /// Returns the connections whose clients the user who asked may see.
+    /// Returns the connections whose clients the requesting user may see.
     pub fn visible_clients(self) -> impl Iterator<Item = Client> {
         self.clients.into_iter().filter(|client| client.inode != 0)
     }
 }
 
-/// All ports of the cluster; `root` is the directory of all homes.
+/// Lists all ports of the cluster. `root` is the ports root, which has a directory for each node.
 ///
 /// # Errors
-/// When the relay breaks off.
+/// Fails if the connection to the relay breaks.
 pub async fn list(root: &Path) -> io::Result<Vec<Row>> {
     let mut rows = Vec::new();
     let Some((mut reader, _)) = ask(root, &Question::List).await? else { return Ok(rows) };
@@ -126,10 +130,10 @@ pub async fn list(root: &Path) -> io::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// The program that has made a connection which a server of this node has accepted.
+/// Identifies the client process of a connection that a local server has accepted.
 ///
 /// # Errors
-/// When it has gone again, or the descriptor is no such connection.
+/// Fails if the client has disconnected, or if the descriptor is not such a connection.
 pub async fn who(root: &Path, connection: &impl AsFd) -> io::Result<Party> {
     let peer = || sockets::peer_of(connection).ok_or(io::ErrorKind::NotConnected);
     if let Some((mut reader, _)) = ask(root, &Question::Who(peer()?.inode)).await?
@@ -138,14 +142,14 @@ pub async fn who(root: &Path, connection: &impl AsFd) -> io::Result<Party> {
     {
         return Ok(party);
     }
-    // The relay may have closed it and forgotten it meanwhile.
+    // Check the peer again: the relay may have closed and forgotten the connection in the meantime.
     peer()?;
     Party::behind(connection, &root.join(HOME).read_link()?.to_string_lossy())
 }
 
 pub(crate) type Conversation = (Reader<OwnedReadHalf>, Writer<OwnedWriteHalf>);
 
-/// `None` if no relay runs.
+/// Connects to the relay and sends a request. Returns `None` if no relay is running.
 pub(crate) async fn ask(root: &Path, question: &Question) -> io::Result<Option<Conversation>> {
     let (reader, writer) = match UnixStream::connect(socket(root)).await {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
@@ -158,7 +162,7 @@ pub(crate) async fn ask(root: &Path, question: &Question) -> io::Result<Option<C
     Ok(Some((Reader::new(reader), writer)))
 }
 
-/// Where the relay answers.
+/// Returns the path of the relay's control socket.
 #[must_use]
 pub fn socket(root: &Path) -> PathBuf {
     root.join(".relay")

@@ -1,11 +1,11 @@
 //! A port is a Unix socket that has the same path on every node.
 //!
-//! At its home the path is the server's own socket, and nothing of homing is between it and its clients. The [registrar], a
-//! task of each agent, finds these sockets, and agents tell each other their [names]. On every other node the path is a
-//! socket of that node's [relay], a process that outlives the agent and joins the two ends over QUIC. What must be done as
-//! one of the [users], a [worker] of that user does.
+//! At the port's home the path is the server's own socket, and homing is not involved in local connections. The
+//! [registrar], a task of each agent, finds these sockets, and the agents exchange their [names]. On every other node
+//! the path is a socket of that node's [relay], a process that outlives the agent and connects the two ends over QUIC.
+//! Operations that need the credentials of one of the [users] are done by a [worker] process of that user.
 //!
-//! The [servers] behind `homing port serve`, `queue`, `share` and `open` are programs like any other.
+//! The [servers] behind `homing port serve`, `queue`, `share` and `open` are ordinary programs.
 #![forbid(unsafe_code)]
 
 mod blocking;

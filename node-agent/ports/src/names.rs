@@ -1,4 +1,4 @@
-//! What a home tells the other nodes about its ports.
+//! The listing of ports that each node publishes to the other nodes.
 
 use std::fmt;
 use std::path::Path;
@@ -7,60 +7,60 @@ use rustix::net::SocketType;
 use serde::{Deserialize, Serialize};
 use transport::KeyHash;
 
-/// All that it tells. The next one replaces it.
+/// The complete list of a node's ports. Each listing replaces the previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
-    /// When its agent was started, and how many listings that has made before.
+    /// Version of the listing: the agent's start time, and the number of listings that it has produced before.
     pub edition: (u64, u64),
-    /// Its relay, if one runs.
+    /// Contact details of the node's relay, if one is running.
     pub relay: Option<Contact>,
-    /// In the order of their names.
+    /// The ports, sorted by name.
     pub ports: Vec<Port>,
 }
 
 impl Listing {
-    /// Whether it is a reason for relays to run: what they serve themselves is none.
+    /// Returns whether this listing requires relays to run. Ports that the relays serve themselves do not count.
     pub(crate) fn needs_relays(&self) -> bool {
         self.ports.iter().any(|port| !port.name.path().starts_with(OF_THE_NODE))
     }
 }
 
-/// How a relay is reached at the address of its node.
+/// The UDP port and key needed to connect to a node's relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
-    /// Where it listens.
+    /// UDP port on which the relay listens.
     pub udp_port: u16,
-    /// Made when it starts: another key is another relay.
+    /// Hash of the key that the relay generates at startup. A different key means a different relay process.
     pub key: KeyHash,
 }
 
-/// One socket file, or a FIFO.
+/// A port: one socket file or FIFO.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Port {
-    /// Its path below the directory of its home.
+    /// Path relative to the ports directory of its home.
     pub name: Name,
-    /// `None` if nobody serves it.
+    /// Socket type; `None` if no server is bound to it.
     pub kind: Option<Kind>,
-    /// Another one is another server.
+    /// Inode of the file. A different inode means a different server.
     pub inode: u64,
-    /// Its owner.
+    /// User ID of the owner.
     pub uid: u32,
-    /// Its group.
+    /// Group ID of the file.
     pub gid: u32,
-    /// Its permissions, and `S_IFIFO` for a FIFO, which has no kind.
+    /// Permission bits, plus `S_IFIFO` for a FIFO, which has no `kind`.
     pub mode: u32,
-    /// Connections wait to be accepted.
+    /// Whether connections are waiting in the listen backlog.
     pub is_busy: bool,
 }
 
 impl Port {
-    /// A relay that does not know FIFOs takes one for a dead socket.
+    /// Returns whether the port is a FIFO. A relay without FIFO support treats one as a dead socket.
     #[must_use]
     pub fn is_fifo(&self) -> bool {
         self.mode & libc::S_IFIFO != 0
     }
 
-    /// Its kind as tables show it; `None` if nobody serves it.
+    /// Returns the port's type as shown in tables, or `None` if it has no server.
     #[must_use]
     pub fn word(&self) -> Option<&'static str> {
         match self.kind {
@@ -72,15 +72,15 @@ impl Port {
     }
 }
 
-/// As in socket(2).
+/// Socket type, as in socket(2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// Connections of bytes.
+    /// `SOCK_STREAM`: a connection that carries bytes.
     Stream,
-    /// Connections of messages.
+    /// `SOCK_SEQPACKET`: a connection that carries messages.
     Seqpacket,
-    /// Messages without a connection.
+    /// `SOCK_DGRAM`: messages without a connection.
     Datagram,
 }
 
@@ -94,13 +94,13 @@ impl From<Kind> for SocketType {
     }
 }
 
-/// A path that stays below the directory that it is joined to, whoever has sent it.
+/// A validated relative path that cannot escape the directory it is joined to, even if a hostile peer sent it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Name(String);
 
 impl Name {
-    /// As a relative path.
+    /// Returns the name as a relative path.
     #[must_use]
     pub fn path(&self) -> &Path {
         Path::new(&self.0)
@@ -122,7 +122,7 @@ impl TryFrom<String> for Name {
             || !text.split('/').all(is_plain)
         {
             return Err(format!(
-                "the name of a port is a relative path of at most {PARTS_MAX} parts and {PATH_BYTES_MAX} bytes, without `.` and `..`"
+                "a port name must be a relative path of at most {PARTS_MAX} components and {PATH_BYTES_MAX} bytes, without `.` or `..`"
             ));
         }
         Ok(Name(text))
@@ -135,22 +135,22 @@ impl fmt::Display for Name {
     }
 }
 
-/// Beside the directories of the homes: a link to that of this node.
+/// Name of the symlink in the ports root that points to this node's directory.
 pub const HOME: &str = "home";
 
-/// The same: for each name a link to one of its servers.
+/// Name of the directory in the ports root that has, for each port name, a symlink to one of its servers.
 pub const ANY: &str = "any";
 
-/// The same: for each name a directory with a link to each of its servers.
+/// Name of the directory in the ports root that has, for each port name, a directory of symlinks to all its servers.
 pub const ALL: &str = "all";
 
-/// In the directory of a home: the ports at which the node tells of itself.
+/// Name of the subdirectory of a node's directory whose ports report information about that node.
 pub const OF_THE_NODE: &str = "node";
 
-/// What a `sockaddr_un` holds.
+/// Maximum length of a path in a `sockaddr_un`.
 pub const PATH_BYTES_MAX: usize = 107;
 
-/// Of one home.
+/// Maximum number of ports of one node.
 pub(crate) const PORTS_MAX: usize = 4096;
 
 const PARTS_MAX: usize = 4;

@@ -1,4 +1,4 @@
-//! Unix sockets that nobody waits at.
+//! Helpers for non-blocking Unix sockets.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
@@ -24,22 +24,22 @@ pub(crate) fn socket(kind: Kind) -> io::Result<OwnedFd> {
     )?)
 }
 
-/// Its ends wait, as those of a program do.
+/// Creates a socket pair. Both ends are blocking, as a program's would be.
 pub(crate) fn pair(kind: Kind) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(net::socketpair(AddressFamily::UNIX, kind.into(), SocketFlags::CLOEXEC, None)?)
 }
 
-/// Binds a socket in place of whatever has this path; root alone can connect until it is given a mode.
+/// Creates a socket bound to `path`, replacing any existing file. Only root can connect until its mode is set.
 pub(crate) fn bound(kind: Kind, path: &Path) -> io::Result<OwnedFd> {
     let socket = socket(kind)?;
     rustix::fs::fchmod(&socket, Mode::empty())?;
-    // If something stays there, `bind` says so.
+    // If the file cannot be removed, `bind` reports the error.
     let _ = std::fs::remove_file(path);
     net::bind(&socket, &SocketAddrUnix::new(path)?)?;
     Ok(socket)
 }
 
-/// Sends with rights, in the name of `sender`, and to an address if the socket has no peer.
+/// Sends a message with descriptors and the credentials of `sender`. `to` is the address for an unconnected socket.
 pub(crate) fn send(
     socket: impl AsFd,
     (bytes, rights): (&[u8], &[impl AsFd]),
@@ -64,7 +64,7 @@ pub(crate) fn send(
         None => net::sendmsg(&socket, &body, &mut control, flags),
     };
     match attempt() {
-        // Its sender had a larger buffer.
+        // The original sender had a larger send buffer, so enlarge this one.
         Err(Errno::MSGSIZE) => {
             net::sockopt::set_socket_send_buffer_size_force(&socket, bytes.len()).and_then(|()| attempt())
         }
@@ -72,8 +72,8 @@ pub(crate) fn send(
     }
 }
 
-/// What serves at a path, if anything does. The server notices nothing: the kernel looks at the file, its kind and whether
-/// it listens, and only then refuses a socket that is connected already.
+/// Returns the type of the server socket at a path, if there is one. The server notices nothing: the probe connects an
+/// already connected socket, which the kernel refuses only after checking the file, its type and whether it listens.
 pub(crate) fn probe(path: &Path) -> Option<Kind> {
     let address = SocketAddrUnix::new(path).ok()?;
     for kind in [Kind::Stream, Kind::Seqpacket] {
@@ -88,7 +88,7 @@ pub(crate) fn probe(path: &Path) -> Option<Kind> {
     Some(Kind::Datagram)
 }
 
-/// Whether the other end of a socket or a pipe is closed, or nothing can go either way.
+/// Returns whether the other end of a socket or pipe is closed, or both directions are shut down.
 pub(crate) fn is_hung_up(end: impl AsFd) -> bool {
     is_ready(end, PollFlags::empty())
 }
@@ -102,7 +102,7 @@ fn is_ready(end: impl AsFd, events: PollFlags) -> bool {
     poll(&mut asked, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }
 
-/// Holds on to a file, whatever becomes of its name.
+/// Opens a file with `O_PATH`, so that it stays reachable if it is renamed or unlinked.
 pub(crate) fn locate(path: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
 }
@@ -121,12 +121,12 @@ pub(crate) fn attributes(file: impl AsFd) -> io::Result<Attributes> {
     Ok(Attributes { id: (makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino), uid: file.stx_uid })
 }
 
-/// A path that leads to what a descriptor holds.
+/// Returns the `/proc/self/fd` path of a descriptor.
 pub(crate) fn path_of(descriptor: &OwnedFd) -> PathBuf {
     format!("/proc/self/fd/{}", descriptor.as_raw_fd()).into()
 }
 
-/// As long as the kernel allows.
+/// Listen backlog: the largest that the kernel allows.
 pub(crate) const BACKLOG: i32 = i32::MAX;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Who asks, and whom a home believes.
+//! Identities of clients, and the rules for which users a remote node is trusted.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -11,21 +11,21 @@ use nix::sys::socket::{getsockopt, sockopt};
 use serde::{Deserialize, Serialize};
 use transport::text::Text;
 
-/// What the kernel decides by.
+/// The credentials that the kernel uses for permission checks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct User {
-    /// The same on every node.
+    /// User ID, which is the same on every node.
     pub uid: u32,
-    /// The first group.
+    /// Primary group ID.
     pub gid: u32,
-    /// The others.
+    /// Supplementary group IDs.
     pub groups: Vec<u32>,
 }
 
 impl User {
     pub(crate) const NOBODY: User = User { uid: 65_534, gid: 65_534, groups: Vec::new() };
 
-    /// Without the groups that he is not in on this machine.
+    /// Returns the user without the groups that they do not belong to on this machine.
     pub(crate) fn here(&self) -> User {
         let gid = proc::groups_here(self.uid, &[self.gid]).pop().unwrap_or(User::NOBODY.gid);
         let groups = &self.groups[..self.groups.len().min(GROUPS_MAX)];
@@ -39,16 +39,16 @@ impl From<User> for Credentials {
     }
 }
 
-/// The program at one end of a connection.
+/// The process at one end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Party {
-    /// Its home.
+    /// Name of the process's home node.
     pub node: Text,
-    /// Its number there; 0 if it has none.
+    /// PID at the home node; 0 if it has none.
     pub pid: u32,
-    /// As `ps` names it.
+    /// Command name, as shown by `ps`.
     pub program: Text,
-    /// Whose it is.
+    /// The user that the process runs as.
     pub user: User,
 }
 
@@ -58,7 +58,7 @@ impl Party {
         Party { node: node.into(), pid, program: program.trim_end().into(), user }
     }
 
-    /// The one at the other end of a socket of this node, as the kernel has it.
+    /// Identifies the peer of a local socket from the credentials that the kernel reports.
     pub(crate) fn behind(socket: &impl AsFd, node: &str) -> io::Result<Party> {
         let peer = getsockopt(socket, sockopt::PeerCredentials)?;
         let groups = migration::sys::peer::groups(socket.as_fd())?.to_vec();
@@ -66,7 +66,8 @@ impl Party {
     }
 }
 
-/// Users that one node, or every node, may speak for: `[NODE:]USERS`, with a name, a number, `FIRST-LAST` or `people`.
+/// Users on whose behalf one node, or every node, may connect. The syntax is `[NODE:]USERS`, where `USERS` is a name, a
+/// uid, `FIRST-LAST` or `people`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trust {
     node: Option<String>,
@@ -92,7 +93,7 @@ impl FromStr for Trust {
             Some(uids) => vec![uids],
             None => {
                 return Err(format!(
-                    "`{users}` is no user of this machine, no range such as 2000-2999, and not `people`"
+                    "`{users}` is not a user on this machine, a uid range such as 2000-2999, or `people`"
                 ));
             }
         };
@@ -104,7 +105,7 @@ pub(crate) fn is_person(uid: u32) -> bool {
     PEOPLE.iter().any(|uids| uids.contains(&uid))
 }
 
-/// Between the two, Debian and systemd have further users of services.
+/// The uid ranges of human users. Debian and systemd use the gap between them for service accounts.
 const PEOPLE: [RangeInclusive<u32>; 2] = [1000..=59_999, 65_536..=i32::MAX.unsigned_abs()];
 
 const GROUPS_MAX: usize = 1024;

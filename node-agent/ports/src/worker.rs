@@ -1,7 +1,7 @@
-//! A process of one user that connects and listens for the relay.
+//! A helper process that runs as one user and calls `connect` and `listen` for the relay.
 //!
-//! The kernel then checks that user's permissions, and `SO_PEERCRED` and `/proc` name him. No message passes through it: the
-//! relay keeps the sockets, and sends with the worker's credentials.
+//! The kernel thus checks that user's permissions, and `SO_PEERCRED` and `/proc` show that user. No data passes through
+//! the worker: the relay keeps the sockets and sends with the worker's credentials.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -30,40 +30,40 @@ use crate::names::Kind;
 use crate::unix;
 use crate::users::User;
 
-/// What the relay asks, with the descriptors that it sends along.
+/// A request from the relay to a worker. Its descriptors are passed with the message.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Errand {
-    /// Answered by the file.
+    /// Opens a path with `O_PATH`. The reply carries the descriptor.
     Locate(OsString),
-    /// A socket to a file.
+    /// Connects the passed socket to the passed socket file.
     Connect,
-    /// At a socket.
+    /// Calls `listen` on the passed socket.
     Listen,
-    /// Answered by both ends.
+    /// Creates a socket pair. The reply carries both ends.
     Pair(Kind),
 }
 
-/// The relay's hold on one; it ends when this is dropped.
+/// The relay's handle to a worker process. Dropping it kills the process.
 #[derive(Debug)]
 pub(crate) struct Worker {
     pub(crate) credentials: UCred,
     socket: AsyncFd<OwnedFd>,
-    /// How many errands it was given.
+    /// Number of requests sent so far, used as the request ID.
     errands: Mutex<u64>,
-    /// The queue of connections for each server.
+    /// For each server, a lock on which pending connections queue.
     connecting: RefCell<HashMap<FileId, Weak<Mutex<()>>>>,
-    /// Not reaped while it is spoken for, so that its pid stays its own.
+    /// The process is not reaped while its credentials are in use, so that its PID cannot be reused.
     _child: Child,
 }
 
-/// Device and inode.
+/// Device and inode number of a file.
 type FileId = (u64, u64);
 
 impl Worker {
     pub(crate) fn start(user: &User) -> io::Result<Worker> {
         let (socket, theirs) = unix::pair(Kind::Seqpacket)?;
         say(&socket, user, &[])?;
-        // The file of the program may have been replaced by that of another version.
+        // Use /proc/self/exe, because the binary on disk may have been replaced by another version.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("homing").arg(WORKER_VERB).env_clear().stdin(theirs).stdout(Stdio::null());
         let child = command.kill_on_drop(true).spawn()?;
@@ -78,12 +78,12 @@ impl Worker {
         })
     }
 
-    /// Its user can kill it.
+    /// Returns whether the worker has exited. Its user can kill it at any time.
     pub(crate) fn is_gone(&self) -> bool {
         unix::is_hung_up(&self.socket)
     }
 
-    /// Has it run an errand that brings `N` descriptors.
+    /// Sends a request to the worker and waits for a reply with `N` descriptors.
     pub(crate) async fn ask<const N: usize>(
         &self,
         errand: Errand,
@@ -97,7 +97,7 @@ impl Worker {
             let answer =
                 self.socket.async_io(Interest::READABLE, |socket| hear::<(u64, Option<i32>)>(socket));
             match timeout(ANSWER_MAX, answer).await.map_err(|_| self.kill())?? {
-                // Whoever had asked for that has given up.
+                // Skip the reply to an earlier request that was cancelled.
                 ((number, _), _) if number != *errands => {}
                 ((_, Some(errno)), _) => return Err(io::Error::from_raw_os_error(errno)),
                 (_, brought) => return brought.try_into().map_err(|_| io::ErrorKind::InvalidData.into()),
@@ -105,22 +105,23 @@ impl Worker {
         }
     }
 
-    /// Ends a worker that does not answer, because its user has stopped it or a file system hangs. The next request for a
-    /// worker starts a new one.
+    /// Kills a worker that does not respond, because its user has stopped it or a file system hangs. The next request
+    /// for a worker starts a new one.
     fn kill(&self) -> io::Error {
-        // Both fail only if it has ended already. The shutdown makes it count as gone before the signal takes effect.
+        // Both calls fail only if the worker has already exited. The shutdown marks it as gone before the signal takes
+        // effect.
         let _ = kill_process(self.credentials.pid, Signal::KILL);
         let _ = net::shutdown(&self.socket, net::Shutdown::Both);
         let user = machine::proc::user_name(self.credentials.uid.as_raw());
         let text = format!(
-            "the process homing-port of {user} gave no answer for {} s and was killed",
+            "the homing-port process of {user} gave no answer for {} s and was killed",
             ANSWER_MAX.as_secs()
         );
         io::Error::new(io::ErrorKind::TimedOut, text)
     }
 
-    /// Waits while the server's backlog is full. The kernel has no event for the end of that, so the first connection in
-    /// the server's queue polls.
+    /// Connects `socket` to `file`, waiting while the server's backlog is full. The kernel has no event for free
+    /// backlog space, so the first connection in the server's queue polls.
     pub(crate) async fn connect(&self, socket: &OwnedFd, file: &OwnedFd) -> io::Result<()> {
         let queue = self.queue(unix::attributes(file)?.id);
         let _first = queue.lock().await;
@@ -143,10 +144,10 @@ impl Worker {
     }
 }
 
-/// Runs the verb: becomes the user whom standard input names, and runs errands until that ends.
+/// Runs a worker: switches to the user received on standard input, then executes requests until EOF.
 ///
 /// # Errors
-/// When it cannot become that user.
+/// Fails if the process cannot switch to that user.
 pub fn main() -> io::Result<()> {
     let relay = io::stdin();
     let (user, _) = hear::<User>(&relay)?;
@@ -186,11 +187,11 @@ fn hear<T: serde::de::DeserializeOwned>(socket: impl AsFd) -> io::Result<(T, Vec
     let mut buffer = [0; MESSAGE_BYTES_MAX];
     let received = messages::receive(socket.as_fd(), &mut buffer, false)?;
     let message = wire::decode(&buffer[..received.bytes])
-        .map_err(|_| io::Error::other("the user's worker has ended"))?;
+        .map_err(|_| io::Error::other("the user's worker process has exited"))?;
     Ok((message, received.descriptors.into_iter().map(Untrusted::into_inner).collect()))
 }
 
-/// The hidden verb of the `homing` command that runs [`main`].
+/// The hidden `homing` subcommand that runs [`main`].
 pub const WORKER_VERB: &str = "port-worker";
 
 const MESSAGE_BYTES_MAX: usize = 8 << 10;

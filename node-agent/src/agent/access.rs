@@ -1,4 +1,4 @@
-//! Who may do what with which process.
+//! Access checks: which user may do what with which process.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -9,50 +9,51 @@ use machine::proc::{self, Process};
 
 use super::rights::{Action, GROUP, Standing};
 
-/// Who asks, as the kernel says it of the other end of the socket.
+/// Credentials of the client on the local socket, as reported by the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Caller {
-    /// Effective user.
+    /// Effective user ID.
     pub(super) uid: u32,
-    /// Process, in the agent's pid namespace; `None` if it has no pid there.
+    /// PID in the agent's PID namespace; `None` if the client is not visible there.
     pub(super) pid: Option<u32>,
 }
 
 impl Caller {
-    /// Whether the table lets this user do something with what belongs to `owner`.
+    /// Returns whether the caller may perform `action` on something that belongs to user `owner`.
     #[must_use]
     pub(super) fn may(&self, action: Action, owner: u32) -> bool {
-        // The group is looked up in files, which takes too long for each row of a table.
+        // Group lookup reads files, which is too slow for every row of a listing, so do it only if it affects the
+        // result.
         let matters = action.is_allowed(Standing::Member) != action.is_allowed(Standing::Other);
         action.is_allowed(Standing::of(self.uid, owner, || matters && proc::is_in_group(self.uid, GROUP)))
     }
 
-    /// True if this user may move processes of `uid`.
+    /// Returns whether the caller may migrate processes of user `uid`.
     #[must_use]
     pub(super) fn may_touch(&self, uid: u32) -> bool {
         self.may(Action::Use, uid)
     }
 
-    /// Tokens and members are root's business.
+    /// Requires the caller to be root, as for managing tokens and members. `summary` is the first line of the error.
     ///
     /// # Errors
-    /// `NotAllowed` for everyone else.
+    /// `NotAllowed` if the caller is not root.
     pub(super) fn require_root(&self, what: &str) -> Result<(), Failure> {
         if self.may(Action::Govern, 0) {
             return Ok(());
         }
-        let why = format!("only root may, you are uid {}", self.uid);
+        let why = format!("only root may do this, and you are uid {}", self.uid);
         Err(Failure::new(ExitCode::NotAllowed, what, why).next("use sudo"))
     }
 }
 
-/// Finds a process of this node that the caller may move.
+/// Finds a process of this node that the caller may migrate.
 ///
-/// `names_of_node` names the node of this machine that has a given network namespace, if that is known.
+/// `name_of_node` returns the name of the node on this machine that has a given network namespace, if known.
 ///
 /// # Errors
-/// `NotFound` if it is not there or belongs to another node, `NotAllowed` if it is somebody else's, `Refused` if
-/// it is none that could ever move.
+/// `NotFound` if the process does not exist or belongs to another node, `NotAllowed` if it belongs to another user,
+/// `Refused` if it is a kernel thread.
 pub(super) fn find(
     pid: u32,
     caller: Caller,
@@ -62,7 +63,7 @@ pub(super) fn find(
     let what = || format!("cannot use process {pid} at {node}");
     let missing = || {
         Failure::new(ExitCode::NotFound, what(), format!("{node} has no process {pid}"))
-            .next("list what there is: homing ps --all")
+            .next("list the processes: homing ps --all")
     };
     let process = proc::process(pid).filter(|process| !process.zombie).ok_or_else(missing)?;
     if process.kernel && proc::has_ended(pid) {
@@ -74,7 +75,7 @@ pub(super) fn find(
     if !process.uids.iter().all(|&owner| caller.may_touch(owner)) {
         let why = format!("it belongs to {}", proc::user_name(process.uids[0]));
         return Err(Failure::new(ExitCode::NotAllowed, what(), why)
-            .next("ask its owner, root, or one of the group `homing`"));
+            .next("ask its owner, root, or a member of the group `homing`"));
     }
     let namespace = match proc::network_namespace(pid) {
         Ok(namespace) => namespace,
@@ -98,34 +99,35 @@ pub(super) fn find(
     Err(Failure::new(ExitCode::NotFound, what(), why).next(next))
 }
 
-/// Refuses to move agents and wardens: they are what moves the others. `homing testload` is for being moved.
+/// Refuses to migrate agents and wardens, which perform the migrations. `homing testload` is exempt, because it is
+/// meant to be migrated.
 ///
 /// # Errors
-/// `Refused` for a process that runs the program `homing`.
+/// `Refused` if the process runs the `homing` executable.
 pub(super) fn check_not_homing(process: &Process, homing: &Path, node: &str) -> Result<(), Failure> {
     let file = |path: &Path| std::fs::metadata(path).map(|seen| (seen.dev(), seen.ino()));
     match (file(Path::new(&format!("/proc/{}/exe", process.pid))), file(homing)) {
         (Ok(theirs), Ok(own)) if theirs == own && process.comm != TESTLOAD => {
             let what = format!("cannot move {} ({}) from {node}", process.pid, process.comm);
-            Err(Failure::new(ExitCode::Refused, what, "it is a part of homing, which moves the others"))
+            Err(Failure::new(ExitCode::Refused, what, "it is a part of homing itself, which cannot be migrated"))
         }
         _ => Ok(()),
     }
 }
 
-/// What `homing testload` calls itself.
+/// Command name (`comm`) of a `homing testload` process.
 pub(crate) const TESTLOAD: &str = "testload";
 
-/// Checks the rule for uid 0: a body's calls run at home with its rights, so a node that holds a body of root could do
-/// anything at home; and its user, who may be root there, could do what only a setuid program may.
+/// Refuses to migrate privileged processes. A body's calls run at home with its privileges, so a guest that holds a
+/// root process could do anything at home, and a user who is root at the guest could abuse a setuid program.
 ///
 /// # Errors
-/// `NotAllowed` for a process with more rights than its user has, unless the agent allows it.
+/// `NotAllowed` if the process runs as root or has more privileges than its user, unless `allow_root` is set.
 pub(super) fn check_root(process: &Process, node: &str, allow_root: bool) -> Result<(), Failure> {
     let Some(privilege) = process.privilege().filter(|_| !allow_root) else { return Ok(()) };
     let what = format!("cannot move {} ({}) from {node}", process.pid, process.comm);
-    let why = format!("{privilege}, and whoever holds its body could use them here as he likes");
-    let next = "run it as a plain program of another user, or start the agents with --allow-root";
+    let why = format!("{privilege}, and a node that hosts it could abuse these privileges here");
+    let next = "run it as an unprivileged user, or start the agents with --allow-root";
     Err(Failure::new(ExitCode::NotAllowed, what, why).next(next))
 }
 
@@ -152,7 +154,7 @@ mod tests {
     fn a_process_of_another_namespace_belongs_to_another_node() {
         let mut sleeper = match std::process::Command::new("unshare").args(["-n", "sleep", "60"]).spawn() {
             Ok(child) => child,
-            Err(error) => panic!("unshare of util-linux is needed: {error}"),
+            Err(error) => panic!("this test needs unshare from util-linux: {error}"),
         };
         let pid = sleeper.id();
         let own = proc::network_namespace(0).unwrap();
@@ -192,7 +194,7 @@ mod tests {
 
     #[test]
     fn tokens_are_roots_business() {
-        assert!(ROOT.require_root("cannot make a token").is_ok());
-        assert_eq!(ANA.require_root("cannot make a token").unwrap_err().code, ExitCode::NotAllowed);
+        assert!(ROOT.require_root("cannot create a token").is_ok());
+        assert_eq!(ANA.require_root("cannot create a token").unwrap_err().code, ExitCode::NotAllowed);
     }
 }

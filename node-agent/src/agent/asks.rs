@@ -1,4 +1,4 @@
-//! What clients of the local socket ask.
+//! Handles the requests of clients on the local socket.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::api::{Request, Response};
 
 impl Agent {
     pub(super) fn on_asked(&mut self, caller: Caller, request: Request, reply: Reply) {
-        // The process that is asked about may have been started a moment ago.
+        // The request may name a process that started after the last scan.
         if matches!(
             request,
             Request::View { .. } | Request::Move(_) | Request::Why { .. } | Request::Pin { .. }
@@ -48,7 +48,7 @@ impl Agent {
             Request::TokenCreate { ttl, server } => {
                 let admitter = self.credentials.admitter.clone();
                 let asked = async move { admitter.create_token(ttl, server).await };
-                return agree(caller, "cannot make a token", reply, asked);
+                return agree(caller, "cannot create a token", reply, asked);
             }
             Request::TokenList => caller
                 .require_root("cannot list tokens")
@@ -61,7 +61,7 @@ impl Agent {
             Request::NodeRevoke { name, .. } if name == self.node.me.name => {
                 caller.require_root("cannot revoke a node").and_then(|()| {
                     let what = format!("cannot revoke {name} at {name}");
-                    let failure = Failure::new(ExitCode::Refused, what, "a node does not remove itself");
+                    let failure = Failure::new(ExitCode::Refused, what, "a node cannot revoke itself");
                     Err(failure.next("homing leave"))
                 })
             }
@@ -91,16 +91,16 @@ impl Agent {
                         tokio::spawn(async move {
                             let left = consensus::leave(&part, &me).await;
                             let stop = left.is_ok();
-                            // Its own node, whatever directory the one who asks has in mind.
+                            // Delete this agent's own state, whichever directory the client was configured with.
                             let left = left.and_then(|response| {
-                                let what = "the cluster has let it go, but it does not forget the cluster";
+                                let what = "the node has left the cluster, but its local state could not be deleted";
                                 let forgotten = dirs.forget_node();
                                 forgotten
                                     .map_err(|error| Failure::from_error(ExitCode::Failed, what, &error))?;
                                 Ok(response)
                             });
                             answer(&reply, left.unwrap_or_else(Response::Failed));
-                            // Whoever asked hears it before the agent ends.
+                            // Let the client receive the reply before the agent exits.
                             reply.closed().await;
                             if stop {
                                 let _ = events.send(Event::Stop).await;
@@ -114,14 +114,14 @@ impl Agent {
             Request::Drain { node, drains } => {
                 let handle = self.consensus.part.handle().clone();
                 let asked = async move { consensus::drain(&handle, &node, drains).await };
-                return agree(caller, "cannot have a node emptied", reply, asked);
+                return agree(caller, "cannot drain or undrain a node", reply, asked);
             }
-            Request::Reclaim => caller.require_root("cannot have this machine back").map(|()| {
+            Request::Reclaim => caller.require_root("cannot reclaim this machine").map(|()| {
                 self.balance(Balancer::reclaim);
                 Response::Agreed
             }),
             Request::Block { blocks } => caller
-                .require_root("cannot decide who comes here")
+                .require_root("cannot block or unblock guest processes")
                 .and_then(|()| self.balance(|balancer, context| balancer.block(context, blocks)))
                 .map(|()| Response::Agreed),
             Request::Best { memory_bytes } => {
@@ -133,7 +133,7 @@ impl Agent {
             Request::Rotate => {
                 let admitter = self.credentials.admitter.clone();
                 let asked = async move { admitter.rotate().await };
-                return agree(caller, "cannot replace the cluster's authority", reply, asked);
+                return agree(caller, "cannot rotate the cluster's CA", reply, asked);
             }
             Request::Connections => {
                 let found = self.connections();
@@ -163,7 +163,7 @@ impl Agent {
         answer(&reply, response.unwrap_or_else(Response::Failed));
     }
 
-    /// Asks what would be lost if a node left.
+    /// Runs a check of what would be lost if a node left the cluster.
     fn leaving<T>(&self, ask: impl FnOnce(&Leaving<'_>) -> T) -> T {
         ask(&Leaving {
             node: &self.node,
@@ -185,7 +185,8 @@ impl Agent {
     fn register(&mut self, caller: Caller, is_alone: bool) -> Result<Response, Failure> {
         let what = format!("cannot register at {}", self.node.me.name);
         let Some(pid) = caller.pid else {
-            let why = "you run in a pid namespace that this agent does not see, or are not the one who has connected";
+            let why = "your process is in a PID namespace that this agent cannot see, or is not the one that \
+             opened the connection";
             return Err(
                 Failure::new(ExitCode::NotStarted, what, why).next("start an agent in that namespace")
             );
@@ -197,12 +198,12 @@ impl Agent {
         Ok(Response::Registered { mark, unmanaged: limit.map(|limit| limit.to_string()) })
     }
 
-    /// Pins or unpins the run of a process.
+    /// Pins or unpins the run that contains a process.
     fn pin(&mut self, caller: Caller, pid: u32, stays: bool) -> Result<Response, Failure> {
         let process = self.find(pid, caller)?;
         let first = self.programs.first_of(&process);
         if self.programs.care.get(first.0).is_none() {
-            // Nobody else moves by itself.
+            // Only managed processes migrate automatically, so start managing this one.
             self.programs.care.take(&process);
         }
         let family = self.programs.own_process(first);
@@ -211,7 +212,7 @@ impl Agent {
         {
             let what =
                 format!("cannot {} {pid} at {}", if stays { "pin" } else { "unpin" }, self.node.me.name);
-            let next = "it is not managed, so it does not migrate by load; try again when other processes have ended";
+            let next = "it is not managed, so it does not migrate automatically; try again when other processes have exited";
             return Err(Failure::new(ExitCode::Refused, what, limit).next(next));
         }
         self.programs.pin_run(&family, stays);
@@ -220,7 +221,8 @@ impl Agent {
     }
 }
 
-/// Lets root ask for what the cluster has to agree on, which takes its time.
+/// Checks that the caller is root, then runs a request that needs a Raft commit in the background and replies when it
+/// completes.
 fn agree(
     caller: Caller,
     what: &str,

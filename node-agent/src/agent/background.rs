@@ -1,4 +1,4 @@
-//! Measurements that may block or take long, run off the agent's thread and within a share of one core.
+//! Runs slow or blocking measurements off the agent's thread, limited to a fraction of one core.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 
 /// Runs one measurement at a time. The owner polls for the result.
 ///
-/// Reading a process's mappings waits for a lock that the process can hold, so owners keep one of these for each user.
+/// Reading a process's mappings waits for a lock that the process can hold, so callers keep one instance per user.
 #[derive(Debug)]
 pub(super) struct Background<T> {
     running: Option<oneshot::Receiver<(T, Duration)>>,
@@ -46,7 +46,7 @@ impl<T: Send + 'static> Background<T> {
         tokio::task::spawn_blocking(move || {
             let before = processor_time();
             let result = measure();
-            // The owner may have lost interest.
+            // The receiver may have been dropped.
             let _ = sender.send((result, processor_time().saturating_sub(before)));
         });
     }

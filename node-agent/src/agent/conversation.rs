@@ -1,4 +1,4 @@
-//! The tasks that talk to wardens while the loop goes on.
+//! Background tasks that communicate with wardens on behalf of the agent's event loop.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::peers::Peer;
 use super::protocol::PeerResponse;
 use crate::mover::{self, PREPARE_MAX, Refusal};
 
-/// Talks to the home warden for one move, starting it if need be.
+/// Relays commands and replies between a mover and the home warden for one move, starting the warden if necessary.
 pub(super) async fn converse(
     nursery: Arc<Nursery>,
     (pid, start_ticks): (u32, u64),
@@ -24,7 +24,7 @@ pub(super) async fn converse(
     events: mpsc::Sender<Event>,
 ) {
     let tell = async |event| {
-        // Without an agent there is nobody to tell.
+        // Sending fails only if the agent is shutting down.
         let _ = events.send(Event::Move { ticket, event }).await;
     };
     let deadline = Instant::now() + PREPARE_MAX;
@@ -33,7 +33,7 @@ pub(super) async fn converse(
         Err(error) => return tell(mover::Event::WardenLost(error.line())).await,
     };
     tell(mover::Event::WardenFound).await;
-    // A warden whose family is plain at home ends when nobody asks: it may do so just when somebody does.
+    // An idle warden whose family is at home exits, possibly just as we connect. In that case reconnect once.
     let mut first: Option<ToWarden> = None;
     let mut may_be_ending = true;
     loop {
@@ -72,14 +72,14 @@ pub(super) async fn converse(
     }
 }
 
-/// Where a node's wardens are: with its agent, but that may have dialled by an address of the kind that they do not have.
-/// `told` is where the node says that it is.
+/// Returns the IP address of a node's wardens. This is the address from which its agent connected, unless that is of
+/// another address family than `advertised`, the address that the node advertises.
 pub(super) fn wardens_ip(home: Option<&Peer>, told: Option<IpAddr>) -> Option<IpAddr> {
     let seen = home.and_then(Peer::line).map(|line| line.remote_address().ip());
     seen.filter(|seen| told.is_none_or(|told| told.is_ipv4() == seen.is_ipv4())).or(told)
 }
 
-/// Answers a node that asks for a warden here; `home_ip` is where its own wardens are.
+/// Handles a peer's request to start a guest warden here. `home_ip` is the address of the peer's wardens.
 pub(super) async fn place(
     nursery: Arc<Nursery>,
     offer: Box<Offer>,
@@ -90,9 +90,9 @@ pub(super) async fn place(
     match nursery.guest_warden(&offer, deadline).await {
         Ok((mut accept, pid, socket)) => {
             accept.addr.set_ip(nursery.reached_from(home_ip));
-            // Its end is noticed from now on, also before it could tell who it is.
+            // Register the warden now, so that its exit is noticed even before it reports its first status.
             let status = newborn(&nursery, &offer, accept, pid);
-            // Without an agent there is nobody to tell.
+            // Sending fails only if the agent is shutting down.
             let _ = events.send(Event::WardenAnswered { socket, status: Ok(status) }).await;
             PeerResponse::Accepted(accept)
         }
@@ -100,7 +100,7 @@ pub(super) async fn place(
     }
 }
 
-/// A guest warden as it is before home has told it anything.
+/// Returns the status of a guest warden that has not received anything from home yet.
 fn newborn(nursery: &Nursery, offer: &Offer, accept: Accept, pid: u32) -> WardenStatus {
     WardenStatus {
         pid,
@@ -119,5 +119,6 @@ fn newborn(nursery: &Nursery, offer: &Offer, accept: Accept, pid: u32) -> Warden
     }
 }
 
-/// Less than the asking node waits, so that the reason arrives there.
+/// Timeout for starting a guest warden. It is shorter than the requester's timeout, so that the error still reaches the
+/// requester.
 const GUEST_START_MAX: Duration = Duration::from_secs(4);

@@ -1,5 +1,5 @@
-//! The details that a node sends beside its [`Report`](super::protocol::Report), to the peers that understand it: process trees, the
-//! usage of tasks, and the usage of guests.
+//! Extra data that a node sends after its [`Report`](super::protocol::Report) to the peers that support it: process
+//! trees, and the resource usage of tasks and of guest families.
 
 use std::time::{Duration, Instant};
 
@@ -16,57 +16,57 @@ use super::peers::Peers;
 use super::rights::Action;
 use crate::view::PROCESSES_MAX;
 
-/// The capability of a node that accepts [`Details`], enforces memory limits and ends the leftovers of jobs.
+/// Capability of a node that accepts [`Details`], enforces memory limits and kills the leftover processes of jobs.
 pub(super) const MANAGES_TREES: &str = "manages process trees";
 
-/// One node's details. They are sent once a second while there are any.
+/// Process trees and resource usage of one node, sent once a second unless empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Details {
-    /// The managed processes that have a managed parent, a job, an obstacle or a pin.
+    /// The managed processes that have a managed parent, belong to a job, cannot migrate or are pinned.
     pub processes: Vec<TreeNode>,
-    /// The tasks with processes whose home the sender is.
+    /// Usage of the tasks whose home is the sender and that still have processes.
     pub tasks: Vec<TaskUsage>,
     /// The jobs whose tasks cannot leave the sender, each with the reason.
     pub immobile: Vec<(u64, String)>,
-    /// The receiver's families that are, or were just now, guests of the sender.
+    /// Usage of the receiver's families that run on the sender, or did until recently.
     pub stays: Vec<Stay>,
 }
 
-/// A process's place in its run.
+/// A process's position in the process tree of its run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TreeNode {
-    /// Its PID at home.
+    /// PID at home.
     pub pid: u32,
-    /// Its parent, if that is managed.
+    /// PID of the parent, if that is managed.
     pub parent: Option<u32>,
-    /// Its job or task, as users name it.
+    /// Label of the process's job or task, as shown to users.
     pub job: Option<String>,
-    /// Whether it cannot migrate. The reason can name files, so it stays at home.
+    /// Whether the process cannot migrate. The reason is not sent, because it can contain file names.
     pub is_held: bool,
-    /// Whether a user keeps it where it is.
+    /// Whether a user has pinned the process to its current node.
     pub is_pinned: bool,
 }
 
-/// Sums over the process tree of a task, across nodes.
+/// Resource usage of a task, summed over its process tree on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskUsage {
-    /// The task.
+    /// ID of the task.
     pub task: TaskId,
-    /// Its attempt.
+    /// Attempt number.
     pub attempt: u32,
-    /// The program has ended, and these are its leftovers.
+    /// Whether the task's main process has exited, so that only leftover processes remain.
     pub is_over: bool,
     /// Number of processes.
     pub processes: u32,
-    /// CPU time, including that of processes that have ended.
+    /// CPU time, including that of processes that have exited.
     pub cpu_ms: u64,
     /// Memory in use, with shared pages counted once; `None` while a part has not been measured.
     pub memory_bytes: Option<u64>,
-    /// The nodes where its processes are, the busiest first.
+    /// Nodes on which the task's processes run, busiest first.
     pub nodes: Vec<NodeNumber>,
 }
 
-/// The usage of one family during one stay at a guest.
+/// Resource usage of one family during one stay on a guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stay {
     /// The family's first process.
@@ -80,7 +80,7 @@ pub struct Stay {
 }
 
 impl Details {
-    /// Cuts every list to a length that fits a message.
+    /// Truncates all lists and strings so that the details fit in a message.
     #[must_use]
     pub(super) fn bounded(mut self) -> Details {
         self.processes.truncate(PROCESSES_MAX);
@@ -104,14 +104,14 @@ impl Peers {
         (at.elapsed() < self.details_lifetime()).then_some(details)
     }
 
-    /// Returns the time in which every peer is sent several reports.
+    /// Returns how long details stay valid, which is long enough for every peer to be sent several reports.
     pub(super) fn details_lifetime(&self) -> Duration {
         Duration::from_secs(3 * u64::from(self.turn_s()) + 2)
     }
 }
 
 impl Agent {
-    /// Gathers this node's details, with the stays of all homes.
+    /// Collects this node's details, including the guest families of all homes.
     pub(super) fn own_details(&mut self) -> Details {
         let node = |pid| {
             let (parent, job) = self.parent_and_job(pid);
@@ -155,9 +155,9 @@ impl Agent {
         self.peers.entry(id).details = Some((details, Instant::now()));
     }
 
-    /// Adds the lineage of the listed processes to a view.
+    /// Adds each listed process's parent, job, migration obstacle and pin to a view.
     pub(super) fn add_lineage(&self, view: &mut View, caller: Caller) {
-        let held_at = |home: &str| format!("its owner can see why with `homing why` at {home}");
+        let held_at = |home: &str| format!("the process's owner can see the reason with `homing why` at {home}");
         let own = view.processes.iter().filter(|process| process.home == view.node).filter_map(|process| {
             let may_read = caller.may(Action::ReadCommand, self.programs.care.get(process.pid)?.uid);
             let hold =
@@ -194,7 +194,7 @@ impl Agent {
 
 const TASKS_MAX: usize = 2000;
 
-/// Nodes that are listed for one task.
+/// Maximum number of nodes listed per task.
 const NODES_MAX: usize = 32;
 
 const IMMOBILE_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! Why an agent cannot serve.
+//! Errors that keep an agent from starting or running.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,58 +9,58 @@ use thiserror::Error;
 use transport::endpoint::EndpointError;
 use transport::identity::IdentityError;
 
-/// Why an agent cannot serve.
+/// An error that keeps an agent from starting or running.
 #[derive(Debug, Error)]
 pub enum AgentError {
-    /// The machine is in no cluster.
-    #[error("this machine is in no cluster: {} holds no node", state.display())]
+    /// The machine has not joined a cluster.
+    #[error("this machine is in no cluster: {} contains no node state", state.display())]
     NoNode {
         /// The state directory.
         state: PathBuf,
     },
-    /// A file of the node cannot be used.
+    /// One of the node's state or configuration files cannot be used.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The node's key or certificate cannot be used.
-    #[error("cannot use the node's identity")]
+    #[error("cannot load the node's key or certificate")]
     Identity(#[from] IdentityError),
-    /// Another agent serves this node.
-    #[error("an agent already answers at {}", socket.display())]
+    /// Another agent is already running for this node.
+    #[error("an agent is already listening on {}", socket.display())]
     AlreadyServed {
-        /// The socket where it answers.
+        /// Path of the other agent's socket.
         socket: PathBuf,
     },
     /// The local socket cannot be opened.
     #[error("cannot open {}", socket.display())]
     Socket {
-        /// Its path.
+        /// Path of the socket.
         socket: PathBuf,
-        /// The kernel's reason.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The disk was copied, and the node lives on the machine that it was copied from.
-    #[error("this machine is a copy of {name}, which lives at {addr}")]
+    /// This machine's disk is a clone, and the original machine is still running the node.
+    #[error("this machine is a copy of {name}, which is running at {addr}")]
     Copy {
-        /// The node.
+        /// Name of the node.
         name: String,
-        /// Where it is.
+        /// Address of the original machine.
         addr: SocketAddr,
     },
     /// The UDP port cannot be opened.
-    #[error("cannot listen at UDP {addr}")]
+    #[error("cannot listen on UDP {addr}")]
     Listen {
-        /// The address and port.
+        /// The IP address and UDP port.
         addr: SocketAddr,
-        /// What opening it said.
+        /// The error from binding the endpoint.
         source: EndpointError,
     },
-    /// Signals cannot be waited for.
-    #[error("cannot wait for signals")]
+    /// Signal handlers cannot be installed.
+    #[error("cannot install signal handlers")]
     Signals(#[source] io::Error),
-    /// `/proc` does not tell where this process is.
+    /// This process's network namespace cannot be read from `/proc`.
     #[error("cannot read /proc/self/ns/net")]
     Machine(#[source] io::Error),
-    /// `/proc` does not tell the load.
+    /// The machine's load cannot be read from `/proc`.
     #[error("cannot read the load of this machine")]
     Sampler(#[source] sysinfo::Error),
 }

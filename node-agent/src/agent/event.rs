@@ -1,4 +1,4 @@
-//! The closed set of things that can happen to an agent.
+//! The events that the agent's loop handles.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -21,62 +21,62 @@ use super::protocol::{Hello, PeerRequest, PeerResponse};
 use crate::api::{Request, Response};
 use crate::mover;
 
-/// All that can happen to an agent.
+/// An input to the agent's event loop.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// A second is over.
+    /// The once-a-second timer has fired.
     Second,
-    /// A move's deadline is over, a peer is to be dialled again, or loads are to be looked at.
+    /// A deadline has passed: for a move, for redialling a peer, or for the balancer's next poll.
     Due,
-    /// A client asks.
+    /// A local client has sent a request.
     Asked { caller: Caller, request: Request, reply: Reply },
-    /// A member is connected; `dialled` if this side did it.
+    /// A member has connected; `dialled` is true if this node initiated the connection.
     PeerConnected { connection: Connection, dialled: bool },
     /// A member could not be reached.
     PeerUnreachable { id: NodeId, error: DialError },
-    /// A connection with this serial number is over.
+    /// The connection with this serial number has closed.
     PeerClosed { id: NodeId, serial: u64 },
-    /// A member answered our `Hello`.
+    /// A member has replied to this node's `Hello`.
     PeerGreeted { id: NodeId, hello: Hello },
-    /// A member was asked for its facts.
+    /// A member has reported its capabilities.
     PeerFacts { id: NodeId, facts: Facts },
-    /// It was found out who a newcomer is.
+    /// The identity check of a newly connected peer has finished.
     Examined(Box<Examined>),
-    /// Somebody asks who has yet to show which machine he is.
+    /// A request from a peer whose machine identity has not been checked yet.
     StrangerAsked { request: PeerRequest, reply: oneshot::Sender<PeerResponse> },
-    /// This node was found to live on another machine, at this address.
+    /// Another machine at this address is confirmed to be running this node, so this one is a clone.
     Copied(SocketAddr),
-    /// A member says that it is there, where nobody answers, and speaks from elsewhere.
+    /// A member connects from `from`, but is unreachable at its advertised address.
     OneWay { id: NodeId, told: SocketAddr, from: IpAddr },
-    /// A member asks.
+    /// A member has sent a request.
     PeerAsked { id: NodeId, request: PeerRequest, reply: oneshot::Sender<PeerResponse> },
-    /// Somebody asked to join, or for another certificate, and was given one, or not for this reason.
+    /// A join or certificate renewal request was granted, or refused with this reason.
     JoinerAnswered { name: String, renews: bool, from: SocketAddr, result: Result<(), String> },
-    /// A warden was asked how its family is.
+    /// The result of a status request to a warden.
     WardenAnswered { socket: PathBuf, status: Result<WardenStatus, WardenError> },
-    /// A guest warden has told of its direct ways.
+    /// A guest warden has reported the traffic on its direct channels.
     Partners { socket: PathBuf, round_trips_per_s: Vec<(String, f64)> },
-    /// A warden's process is no more.
+    /// A warden process has exited.
     WardenEnded { socket: PathBuf, pid: u32 },
-    /// These processes share this many bytes with others, which their migration will copy.
+    /// Bytes that each of these processes shares with others, and that its migration will turn into private copies.
     Copies(Vec<(u32, u64)>),
-    /// Something happened to a move.
+    /// An event for the mover with this ticket.
     Move { ticket: u64, event: mover::Event },
-    /// Something about loads, and about who moves by them.
+    /// A message for the load balancer.
     Balance(News),
-    /// A member has something to say about who lives.
+    /// A SWIM failure detector datagram from a member.
     Watch(Datagram),
-    /// The cluster agreed on something.
+    /// The replicated state has changed.
     Agreed,
-    /// This node's key was certified anew, or not for this reason.
+    /// The result of a request for a new certificate.
     Certified(Result<Signed, String>),
-    /// A task of this node was tended.
+    /// A reconciliation of one of this node's tasks has finished.
     JobTended { task: TaskId, attempt: u32, tended: Tended },
-    /// A task of this node has begun or ended.
+    /// A task of this node has started or ended.
     JobNews { task: TaskId },
-    /// The agent is told to stop.
+    /// The agent must shut down.
     Stop,
 }
 
-/// Where the responses to a client go. They are dropped when the client reads too slowly or is gone.
+/// Channel for the responses to a client. They are dropped if the client reads too slowly or has disconnected.
 pub(super) type Reply = mpsc::Sender<Response>;

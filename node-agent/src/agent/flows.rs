@@ -1,5 +1,5 @@
-//! Which programs in homing's care have the two ends of a pipe or a connection. Their descriptors are all at their homes,
-//! which are asked only while somebody looks.
+//! Finds the managed processes at the two ends of each pipe or connection. All their descriptors are at their homes,
+//! which are queried only on demand.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use super::protocol::{PeerRequest, PeerResponse};
 use super::{Agent, peers};
 use crate::api::Connection;
 
-/// An end that a process has open.
+/// One end of a pipe or connection that a process has open.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Held {
     pid: u32,
@@ -45,7 +45,7 @@ impl End {
 }
 
 impl Agent {
-    /// Those of this node's processes and of all that they have started.
+    /// Returns the open ends of this home's processes and of all their descendants.
     pub(super) fn held_ends(&self) -> impl Future<Output = Vec<Held>> + use<> {
         static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
         let listed = self.reporter.report.processes.iter().map(|process| process.pid);
@@ -56,14 +56,15 @@ impl Agent {
         }
     }
 
-    /// Those of the whole cluster, but for nodes that do not answer.
+    /// Returns the connections between processes in the whole cluster, omitting nodes that do not reply.
     pub(super) fn connections(&self) -> impl Future<Output = Vec<Connection>> + use<> {
         let list = |response| if let PeerResponse::Ends(ends) = response { Some(ends) } else { None };
         let homes = self.of_each_node((TELLS_ENDS, PeerRequest::Ends), list, self.held_ends());
         async move { pair(&homes.await) }
     }
 
-    /// The inodes of the pipes and sockets that this node's wardens have: among them are those with a direct way.
+    /// Returns the inodes of the pipes and sockets that this node's home wardens have open, which include those
+    /// offloaded to direct channels.
     pub(super) fn lent_ends(&self) -> impl Future<Output = Vec<u64>> + use<> {
         let wardens: Vec<u32> = self.programs.families.homes().map(|family| family.status.pid).collect();
         let look = || {
@@ -77,13 +78,13 @@ impl Agent {
         async move { spawn_blocking(look).await.unwrap_or_default() }
     }
 
-    /// The same of each node that answers.
+    /// Returns the result of `offloaded_ends` for every node that replies.
     pub(super) fn all_lent_ends(&self) -> impl Future<Output = Vec<(String, Vec<u64>)>> + use<> {
         let list = |response| if let PeerResponse::LentEnds(inodes) = response { Some(inodes) } else { None };
         self.of_each_node((TELLS_LENT_ENDS, PeerRequest::LentEnds), list, self.lent_ends())
     }
 
-    /// A list from each node that has this fact, with its name.
+    /// Collects a list from this node and from every peer that has the given capability, each with the node's name.
     fn of_each_node<T, F: Future<Output = Vec<T>>>(
         &self,
         (fact, request): (&str, PeerRequest),
@@ -117,7 +118,7 @@ fn look(mut pids: BTreeSet<u32>) -> Vec<Held> {
         .map(|it| (it.inode.into(), (End::Tcp { near: it.near, far: it.far }, Some(it.received_bytes))));
     let (sockets, mut processes, mut held) =
         (unix.chain(tcp).collect::<HashMap<u64, _>>(), proc::processes(), Vec::new());
-    // Parents come before their children.
+    // Sort by start time, so that parents come before their children.
     processes.sort_by_key(|process| (process.start_ticks, process.pid));
     for process in processes {
         if !pids.contains(&process.pid) && !pids.contains(&process.parent) {
@@ -130,7 +131,8 @@ fn look(mut pids: BTreeSet<u32>) -> Vec<Held> {
             Open::Socket(inode) => sockets.get(&inode).map(|(end, bytes)| (*end, (inode, *bytes))),
         });
         let ends: BTreeMap<End, _> = ends.collect();
-        // Who has both ends talks to himself, or has only made them for others.
+        // Skip pairs of which the process has both ends: it communicates with itself, or created them only for other
+        // processes.
         let outward = ends.iter().filter(|(end, _)| !ends.contains_key(&end.opposite()));
         held.extend(outward.map(|(&end, &(inode, received_bytes))| Held {
             pid: process.pid,
@@ -181,13 +183,13 @@ fn pair(homes: &[(String, Vec<Held>)]) -> Vec<Connection> {
     pairs.take(CONNECTIONS_MAX).map(connection).collect()
 }
 
-/// The name of a fact: the node knows the question for its ends.
+/// Capability of a node that supports the request for its open ends.
 pub(super) const TELLS_ENDS: &str = "tells ends";
 
-/// The same for those that are lent.
+/// Capability of a node that supports the request for its offloaded ends.
 pub(super) const TELLS_LENT_ENDS: &str = "tells lent ends";
 
-// So many fit a message.
+// These limits keep a reply within one message.
 const ENDS_MAX: usize = 8000;
 const CONNECTIONS_MAX: usize = 2500;
 const COMMAND_BYTES_MAX: usize = 32;

@@ -1,15 +1,16 @@
-//! One identity is one living node, whoever copies disks.
+//! Ensures that only one running machine uses a node's identity, even if disks are cloned.
 //!
-//! A copied disk has the key and the certificate of the machine that it was copied from. Whoever shows up under the
-//! identity of a node that is known is therefore asked which machine it is, and the former one whether it is still there:
+//! A cloned disk has the key and the certificate of the original machine. A peer that connects with the identity of a
+//! known node is therefore asked which machine it is, and the previous machine is probed to see whether it is still
+//! running:
 //!
-//! | the newcomer is | the former one | so |
+//! | the new peer is | the previous machine | conclusion |
 //! |---|---|---|
-//! | the same machine | | it goes on: its agent was restarted, or its line was lost |
-//! | a later start of it | is silent | it has restarted: nothing of what ran there is left |
-//! | perhaps another machine | is silent | it takes the place; leases decide about what the former one had |
-//! | another machine | answers, and was there first | the newcomer is a copy, and is refused |
-//! | another machine | answers, and came later | the former one is a copy that came while this one was cut off |
+//! | the same machine | | nothing has changed: its agent was restarted, or the connection was lost |
+//! | a later boot of it | does not reply | it has rebooted: nothing that ran there is left |
+//! | possibly another machine | does not reply | the new peer replaces it; leases decide the fate of what ran there |
+//! | another machine | replies, and started first | the new peer is a clone, and is refused |
+//! | another machine | replies, and started later | the previous machine is a clone that appeared while the original was unreachable |
 
 use std::fs;
 use std::net::SocketAddr;
@@ -21,40 +22,41 @@ use transport::Facts;
 
 use super::protocol::Machine;
 
-/// Which machine speaks under an identity.
+/// Describes the machine that is using a node's identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Presence {
-    /// This start of it.
+    /// The machine's current boot.
     pub machine: Machine,
-    /// Where others reach its agent.
+    /// Address at which its agent is reachable.
     pub addr: SocketAddr,
-    /// What no copy shares; nothing is known of a node of an earlier version.
+    /// Hardware identifiers, which a clone does not share; `None` for a node of an older version.
     #[serde(default)]
     pub hardware: Option<String>,
-    /// When an agent was first started there since the machine has, in milliseconds since 1970-01-01 UTC.
+    /// When an agent first started during this boot, in milliseconds since the Unix epoch.
     #[serde(default)]
     pub since_unix_ms: Option<u64>,
 }
 
-/// What a newcomer is.
+/// How a newly connected peer relates to the known machine of its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// The node as it was known, or one that nobody knew.
+    /// The same machine and boot as before, or a node that was not known.
     Same,
-    /// The node after a restart of its machine.
+    /// The same machine after a reboot.
     Restarted,
-    /// The node from now on, and perhaps not on the machine that it was on.
+    /// A replacement for the previous machine, possibly on different hardware.
     Successor,
-    /// A copy of the one who is there.
+    /// A clone of the machine that is currently running the node.
     Copy,
-    /// The one of whom the other is a copy.
+    /// The original machine; the one that is currently running the node is the clone.
     Original,
 }
 
-/// Says what a newcomer is, by what was `known` of the node and by who answers as it besides, if anybody does.
+/// Classifies a newly connected peer, given the node's `known` machine and any other machine that is `running` with its
+/// identity.
 pub(super) fn judge(newcomer: &Presence, known: Option<&Presence>, living: Option<&Presence>) -> Verdict {
     if let Some(living) = living.filter(|living| living.machine != newcomer.machine) {
-        // Every node comes to the same, whomever of the two it has met first.
+        // Compare start times, so that every node reaches the same verdict whichever machine it met first.
         let came_later = |since: u64| newcomer.since_unix_ms.is_none_or(|own| since <= own);
         return if living.since_unix_ms.is_none_or(came_later) { Verdict::Copy } else { Verdict::Original };
     }
@@ -66,16 +68,16 @@ pub(super) fn judge(newcomer: &Presence, known: Option<&Presence>, living: Optio
     }
 }
 
-/// Whether the former one cannot live any more, as one machine does not run twice.
+/// Returns whether `later` is a new boot of the same hardware, which proves that `former` is no longer running.
 pub(super) fn ends(later: &Presence, former: &Presence) -> bool {
     later.machine.boot_id != former.machine.boot_id
         && later.hardware.is_some()
         && later.hardware == former.hardware
 }
 
-/// Whether two starts were those of one machine: then the later one ended all that was left of the former.
+/// Returns whether both are boots of the same machine, in which case nothing of the earlier boot is left.
 fn is_same_place(former: &Presence, later: &Presence) -> bool {
-    // Containers of one kernel share its hardware.
+    // Containers on one kernel share its hardware identifiers.
     let is_one_kernel = former.machine.boot_id == later.machine.boot_id;
     match (&former.hardware, &later.hardware) {
         (Some(former), Some(later)) if !is_one_kernel => former == later,
@@ -84,12 +86,12 @@ fn is_same_place(former: &Presence, later: &Presence) -> bool {
 }
 
 impl Presence {
-    /// What a node says of itself.
+    /// Builds the description of a peer from what it reports about itself.
     pub(super) fn of(machine: Machine, addr: SocketAddr, facts: &Facts) -> Presence {
         Presence { machine, addr, hardware: facts.get(HARDWARE), since_unix_ms: facts.get(SINCE) }
     }
 
-    /// The same with what was known of this start before, if it has not been told again yet.
+    /// Fills in the fields that have not been reported yet from what is known about the same boot.
     pub(super) fn or(self, known: Option<&Presence>) -> Presence {
         let Some(known) = known.filter(|known| known.machine == self.machine) else { return self };
         Presence {
@@ -99,7 +101,7 @@ impl Presence {
         }
     }
 
-    /// Adds to the facts what others need to know.
+    /// Adds the hardware identifiers and the start time to the capabilities that are sent to peers.
     pub(super) fn tell(&self, facts: Facts) -> Facts {
         let facts = match &self.hardware {
             Some(hardware) => facts.with(HARDWARE, hardware),
@@ -111,10 +113,10 @@ impl Presence {
         }
     }
 
-    /// This machine's own. `file` keeps it over restarts of the agent.
+    /// Returns the description of this machine. `file` preserves its start time across agent restarts.
     ///
     /// # Errors
-    /// When the file cannot be used.
+    /// Fails if the file cannot be read or written.
     pub(super) fn here(
         machine: &Machine,
         addr: SocketAddr,
@@ -134,7 +136,8 @@ impl Presence {
     }
 }
 
-/// The number of the mainboard and those of the network cards: whoever clones a virtual machine gives it others.
+/// Returns the MAC addresses of the physical network cards and the DMI product UUID. A cloned virtual machine gets new
+/// ones.
 fn hardware() -> Option<String> {
     let read = |path: &Path| fs::read_to_string(path).map(|text| text.trim().to_owned()).ok();
     let cards = fs::read_dir("/sys/class/net").into_iter().flatten().flatten().map(|entry| entry.path());
@@ -145,7 +148,7 @@ fn hardware() -> Option<String> {
     (!numbers.is_empty()).then(|| numbers.join(" "))
 }
 
-/// Names of facts.
+/// Keys of the attributes that are sent with the capabilities.
 const HARDWARE: &str = "hardware";
 const SINCE: &str = "there since, unix ms";
 
@@ -153,7 +156,7 @@ const SINCE: &str = "there since, unix ms";
 mod tests {
     use super::*;
 
-    /// Machine `boot` with the hardware of that letter, if it tells it, at 10.0.0.`host`.
+    /// Returns a machine with boot ID `boot` and hardware ID `hardware` (none if empty) at 10.0.0.`host`.
     fn presence(boot: &str, hardware: &str, host: u8, since: u64) -> Presence {
         Presence {
             machine: Machine { boot_id: boot.into(), network_namespace: 1, started_ticks: 1 },
@@ -168,30 +171,30 @@ mod tests {
         let known = presence("a", "A", 1, 100);
         let old = presence("a", "", 1, 0);
         let cases = [
-            // Who was known, who answers besides, who comes.
-            ("nobody knew it", None, None, presence("a", "A", 1, 100), Verdict::Same),
-            ("its agent was restarted", Some(&known), None, known.clone(), Verdict::Same),
-            ("both sides dialled", Some(&known), Some(&known), known.clone(), Verdict::Same),
-            ("another address", Some(&known), None, presence("a", "A", 9, 100), Verdict::Same),
+            // Columns: description, known machine, other running machine, new peer, expected verdict.
+            ("unknown node", None, None, presence("a", "A", 1, 100), Verdict::Same),
+            ("agent restart", Some(&known), None, known.clone(), Verdict::Same),
+            ("both sides dialled at once", Some(&known), Some(&known), known.clone(), Verdict::Same),
+            ("a new address", Some(&known), None, presence("a", "A", 9, 100), Verdict::Same),
             ("a reboot", Some(&known), None, presence("b", "A", 1, 200), Verdict::Restarted),
-            ("a reboot elsewhere", Some(&known), None, presence("b", "A", 9, 200), Verdict::Restarted),
-            ("an old node's reboot", Some(&old), None, presence("b", "", 1, 0), Verdict::Restarted),
-            ("an old node elsewhere", Some(&old), None, presence("b", "", 9, 0), Verdict::Successor),
+            ("a reboot with a new address", Some(&known), None, presence("b", "A", 9, 200), Verdict::Restarted),
+            ("a reboot of an older version", Some(&old), None, presence("b", "", 1, 0), Verdict::Restarted),
+            ("an older version at a new address", Some(&old), None, presence("b", "", 9, 0), Verdict::Successor),
             ("an upgrade with a reboot", Some(&old), None, presence("b", "A", 1, 200), Verdict::Restarted),
-            ("a copy of one that is off", Some(&known), None, presence("b", "B", 9, 200), Verdict::Successor),
-            ("the same with its address", Some(&known), None, presence("b", "B", 1, 200), Verdict::Successor),
-            ("a copy", Some(&known), Some(&known), presence("b", "B", 9, 200), Verdict::Copy),
+            ("a clone whose original is off", Some(&known), None, presence("b", "B", 9, 200), Verdict::Successor),
+            ("a clone with the address of its original, which is off", Some(&known), None, presence("b", "B", 1, 200), Verdict::Successor),
+            ("a clone of a running machine", Some(&known), Some(&known), presence("b", "B", 9, 200), Verdict::Copy),
             (
-                "a copy with its address",
+                "a clone with the original's address",
                 Some(&known),
                 Some(&known),
                 presence("b", "B", 1, 200),
                 Verdict::Copy,
             ),
-            ("an old copy", Some(&known), Some(&known), presence("b", "", 9, 0), Verdict::Copy),
-            ("a copy of an old node", Some(&old), Some(&old), presence("b", "B", 9, 200), Verdict::Copy),
-            ("nothing is remembered", None, Some(&known), presence("b", "B", 9, 200), Verdict::Copy),
-            ("it was only cut off", Some(&known), Some(&known), presence("b", "B", 9, 50), Verdict::Original),
+            ("a clone that runs an older version", Some(&known), Some(&known), presence("b", "", 9, 0), Verdict::Copy),
+            ("a clone of a node of an older version", Some(&old), Some(&old), presence("b", "B", 9, 200), Verdict::Copy),
+            ("a clone when no machine is recorded", None, Some(&known), presence("b", "B", 9, 200), Verdict::Copy),
+            ("the original returns after a partition", Some(&known), Some(&known), presence("b", "B", 9, 50), Verdict::Original),
         ];
         for (what, known, living, newcomer, verdict) in cases {
             assert_eq!(judge(&newcomer, known, living), verdict, "{what}");
@@ -202,12 +205,12 @@ mod tests {
     fn only_the_same_hardware_rules_out_that_both_live() {
         let former = presence("a", "A", 1, 100);
         assert!(ends(&presence("b", "A", 9, 200), &former));
-        assert!(!ends(&presence("b", "B", 1, 200), &former), "a copy with its address");
-        assert!(!ends(&presence("b", "", 1, 0), &presence("a", "", 1, 0)), "nothing is known of either");
-        assert!(!ends(&presence("a", "A", 9, 200), &former), "another container of one machine");
+        assert!(!ends(&presence("b", "B", 1, 200), &former), "a clone with the same address does not prove a reboot");
+        assert!(!ends(&presence("b", "", 1, 0), &presence("a", "", 1, 0)), "without hardware IDs a reboot cannot be proved");
+        assert!(!ends(&presence("a", "A", 9, 200), &former), "another container on the same kernel is not a reboot");
     }
 
-    /// Two machines that come at once are met in another order by other nodes.
+    /// Two machines that appear at the same time may reach different nodes in a different order.
     #[test]
     fn all_nodes_refuse_the_same_one_of_two() {
         let (first, second) = (presence("a", "A", 1, 100), presence("b", "B", 2, 200));

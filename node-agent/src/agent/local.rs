@@ -1,4 +1,4 @@
-//! The socket on which the agent answers the command line.
+//! The Unix socket on which the agent serves the command line.
 
 use std::fs;
 use std::os::fd::AsFd;
@@ -27,12 +27,12 @@ mod connected;
 
 use connected::Connected;
 
-/// Opens the socket for every user; who may do what is decided request by request.
+/// Binds the socket and makes it accessible to every user. Permissions are checked per request.
 ///
 /// # Errors
-/// When another agent answers there, or the file cannot be made.
+/// Fails if another agent is listening there, or the socket file cannot be created.
 pub(super) async fn bind(socket: &Path) -> Result<UnixListener, AgentError> {
-    // An agent that was killed is still connected to while the kernel takes it down.
+    // A killed agent's socket still accepts connections until the kernel has torn the process down.
     let began = Instant::now();
     while UnixStream::connect(socket).await.is_ok() {
         if began.elapsed() > DYING_MAX {
@@ -51,12 +51,12 @@ pub(super) async fn bind(socket: &Path) -> Result<UnixListener, AgentError> {
     Ok(listener)
 }
 
-/// Answers clients until the agent ends.
+/// Accepts and serves clients until the agent exits.
 pub(super) async fn serve(listener: UnixListener, events: mpsc::Sender<Event>) {
     let places = Places::default();
     loop {
         let Ok((stream, credentials)) = ClientStream::accept(&listener).await else {
-            // Out of descriptors, most likely: it passes when a client leaves.
+            // Most likely out of file descriptors, which resolves when a client disconnects.
             sleep(ACCEPT_RETRY).await;
             continue;
         };
@@ -72,7 +72,7 @@ pub(super) async fn serve(listener: UnixListener, events: mpsc::Sender<Event>) {
     }
 }
 
-/// Talks to one client until it leaves, breaks the rules or stops reading.
+/// Serves one client until it disconnects, violates the protocol or stops reading.
 async fn converse(stream: ClientStream, client: Connected, owner: Owner, events: mpsc::Sender<Event>) {
     let (mut reader, mut writer) = (Reader::new(&stream), Writer::new(&stream));
     if writer.send(&Greeting::ours(), &[]).await.is_err() {
@@ -107,32 +107,34 @@ async fn converse(stream: ClientStream, client: Connected, owner: Owner, events:
     }
 }
 
-/// Has a job run as the one who submits it, and within his limits, whatever it says itself.
+/// Overwrites a job's owner and resource limits with those of the submitting process, whatever the request says.
 ///
 /// # Errors
-/// `NotAllowed` if his limits are not known: the job would have the agent's. Root may set his own in any case.
+/// `NotAllowed` if the client's limits are unknown, because the job would inherit the agent's. Root is exempt, since it
+/// can set any limits.
 fn take_over(job: &mut NewJob, client: &Connected, owner: &Owner) -> Result<(), Failure> {
     job.owner = owner.clone();
     job.spec.setting.limits = match client.limits() {
         Some(limits) => limits,
         None if owner.uid == 0 => Vec::new(),
         None => {
-            let why = "the process that has connected is not there any more, or in a pid namespace that this agent \
-                       does not see: nobody knows its resource limits";
+            let why = "the process that connected has exited, or is in a PID namespace that this agent cannot \
+             see, so its resource limits are unknown";
             let failure = Failure::new(ExitCode::NotAllowed, "cannot submit", why);
-            return Err(failure.next("run homing submit by itself, at a node's own command line"));
+            return Err(failure.next("run homing submit directly from a shell on the node"));
         }
     };
     Ok(())
 }
 
-/// As whom a client's jobs run.
+/// Returns the client's user and groups, under which its jobs run.
 fn owner(stream: &ClientStream, credentials: &UCred) -> Result<Owner, Errno> {
     let groups = peer::groups(stream.as_fd())?;
     Ok(Owner { uid: credentials.uid(), gid: credentials.gid(), groups })
 }
 
-/// Counts clients by user, so that neither one user nor one with many names can take all descriptors.
+/// Limits the number of clients per user and in total, so that no user can exhaust the descriptors, even with many
+/// UIDs.
 struct Places {
     of_root: Shares,
     of_others: Shares,
@@ -151,7 +153,7 @@ impl Places {
     }
 }
 
-/// How long a killed agent may be on its way out; on a busy machine it needs some milliseconds.
+/// Time to wait for a killed agent to release its socket, which takes a few milliseconds on a busy machine.
 const DYING_MAX: Duration = Duration::from_secs(1);
 
 const DYING_LOOK: Duration = Duration::from_millis(20);
@@ -160,15 +162,15 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 const GREETING_MAX: Duration = Duration::from_secs(5);
 
-/// A client that reads nothing for this long is dropped.
+/// Time after which a client that does not read is disconnected.
 const WRITE_MAX: Duration = Duration::from_secs(10);
 
-/// Responses that wait for a slow client.
+/// Maximum number of responses queued for a slow client.
 const RESPONSES_MAX: usize = 64;
 
 const CLIENTS_PER_UID_MAX: u64 = 16;
 
-/// Of all users but root, who must always get in.
+/// Maximum number of clients of all non-root users together. Root has a separate limit, so that it can always connect.
 const CLIENTS_MAX: u64 = 512;
 
 #[cfg(test)]
@@ -235,7 +237,7 @@ mod tests {
         assert!(places.claim(7).is_some());
     }
 
-    /// In a user namespace one user is given 65,536.
+    /// With a user namespace, one user controls 65,536 UIDs.
     #[test]
     fn many_users_have_so_many_places_together_and_root_has_its_own() {
         let places = Places::default();

@@ -1,4 +1,4 @@
-//! What happened, here and at the other nodes, as far as an agent remembers it.
+//! The agent's in-memory log of recent events on this node and on others.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,19 +8,19 @@ use tui::model::{EventLevel, LoggedEvent, ProcessRef};
 
 use super::report::bounds::bounded;
 
-/// The last events, each with the number under which it came to this agent.
+/// The most recent events, each with the sequence number that this agent gave it.
 #[derive(Debug, Default)]
 pub(super) struct EventLog {
     all: VecDeque<(u64, LoggedEvent)>,
     own: VecDeque<(u64, LoggedEvent)>,
     last: u64,
     last_own: u64,
-    /// Per node: the incarnation and the number of its last event that is in the log.
+    /// For each node: its incarnation, and the sequence number of the last event merged from it.
     seen: BTreeMap<NodeId, (u64, u64)>,
 }
 
 impl EventLog {
-    /// Notes something that happened at this node.
+    /// Records an event that happened on this node.
     pub(super) fn note(&mut self, at_unix_ms: u64, level: EventLevel, about: About, text: impl Into<Text>) {
         let About { process, node } = about;
         let text = String::from(text.into());
@@ -31,7 +31,7 @@ impl EventLog {
         self.append(event);
     }
 
-    /// Takes in another node's latest events; those that came before are left out.
+    /// Merges another node's latest events, skipping those already merged.
     pub(super) fn merge(&mut self, from: NodeId, incarnation: u64, events: &[(u64, LoggedEvent)]) {
         let (known, last) = self.seen.get(&from).copied().unwrap_or_default();
         let last = if incarnation == known { last } else { 0 };
@@ -42,22 +42,22 @@ impl EventLog {
         self.seen.insert(from, (incarnation, newest));
     }
 
-    /// The latest events of this node, for its report.
+    /// Returns this node's latest events, for its report.
     #[must_use]
     pub(super) fn own(&self) -> Vec<(u64, LoggedEvent)> {
         self.own.iter().cloned().collect()
     }
 
-    /// What came after number `after`, and the number to ask with the next time.
+    /// Returns the events after sequence number `after`, and the number to pass in the next call.
     #[must_use]
     pub(super) fn after(&self, after: u64) -> (Vec<LoggedEvent>, u64) {
-        // A number from before a restart of the agent is in the future; then everything is new.
+        // A number from before an agent restart can be ahead of the log; return all events then.
         let after = if after > self.last { 0 } else { after };
         let news = self.all.iter().filter(|(number, _)| *number > after);
         (news.map(|(_, event)| event.clone()).collect(), self.last)
     }
 
-    /// The latest `count` events.
+    /// Returns the latest `count` events.
     #[must_use]
     pub(super) fn latest(&self, count: usize) -> Vec<LoggedEvent> {
         self.all.iter().skip(self.all.len().saturating_sub(count)).map(|(_, event)| event.clone()).collect()
@@ -69,26 +69,26 @@ impl EventLog {
     }
 }
 
-/// What the users of this node are to know of it.
+/// Level and text of an event about this node.
 pub(super) type Notice = (EventLevel, String);
 
-/// What an event is about.
+/// The process or node that an event concerns.
 #[derive(Clone, Debug, Default)]
 pub(super) struct About {
-    /// The process, if one.
+    /// The process concerned, if any.
     pub(super) process: Option<ProcessRef>,
-    /// The node, if one.
+    /// The node concerned, if any.
     pub(super) node: Option<String>,
 }
 
 impl About {
-    /// A node.
+    /// Creates the subject for a node.
     #[must_use]
     pub(super) fn node(name: &str) -> About {
         About { process: None, node: Some(name.into()) }
     }
 
-    /// A process, by its pid at home.
+    /// Creates the subject for a process, identified by its home and its PID there.
     #[must_use]
     pub(super) fn process(home: &str, pid: u32) -> About {
         About { process: Some(ProcessRef { home: home.into(), pid }), node: None }
@@ -102,10 +102,10 @@ fn push<T>(queue: &mut VecDeque<T>, limit: usize, item: T) {
     queue.push_back(item);
 }
 
-/// Events that an agent remembers.
+/// Maximum number of events that an agent keeps.
 const EVENTS_MAX: usize = 1000;
 
-/// Events of its own that an agent repeats in each report.
+/// Maximum number of its own events that an agent repeats in each report.
 pub(super) const OWN_EVENTS_MAX: usize = 32;
 
 #[cfg(test)]
@@ -128,7 +128,7 @@ mod tests {
         assert_eq!(texts(&log, next), [""; 0]);
         note(&mut log, "b");
         assert_eq!(texts(&log, next), ["b"]);
-        assert_eq!(texts(&log, 99), ["a", "b"], "an agent that restarted begins anew");
+        assert_eq!(texts(&log, 99), ["a", "b"], "a sequence number from before a restart must return all events");
     }
 
     #[test]

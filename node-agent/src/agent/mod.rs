@@ -1,7 +1,7 @@
-//! The agent: one loop over one closed set of events. It decides; wardens work.
+//! The agent: one event loop over a closed set of events. The agent makes the decisions, and wardens do the work.
 //!
-//! Nothing blocks the loop: whatever waits (a dial, a question, the start of a warden) is a task that reports back as
-//! an event. The agent may be killed at any time: wardens, and so moved programs, go on without it.
+//! Nothing blocks the loop: anything that waits (dialling, a request, starting a warden) runs as a task that reports
+//! back with an event. The agent may be killed at any time; wardens, and so migrated programs, continue without it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -67,34 +67,34 @@ pub use error::AgentError;
 pub(crate) use node::copied::NEXT as COPY_NEXT;
 pub use start::{Options, serve};
 
-/// One node's agent. It is changed by `Agent::handle` alone, and each part of it by that part's own functions: what two
-/// parts have to do with each other stands here and in the files that say `impl Agent`.
+/// The agent of one node. Only `Agent::handle` changes it, and each component is changed only by its own methods.
+/// Interactions between components are in this file and in the other files with an `impl Agent`.
 #[derive(Debug)]
 pub struct Agent {
-    /// What this node is, and where it is reached.
+    /// This node's identity and addresses.
     node: Node,
-    /// What it shows to others, and signs for them.
+    /// This node's certificate and, if it has one, its CA key.
     credentials: Credentials,
-    /// What the cluster agrees on.
+    /// Access to Raft and the replicated state.
     consensus: Consensus,
     /// The other nodes.
     peers: Peers,
-    /// The programs whose home this is, and its guests.
+    /// The programs whose home is this node, and the guest families that run here.
     programs: Programs,
-    /// Moves of its programs that are under way.
+    /// Migrations of this home's programs that are in progress.
     moves: Moves,
-    /// Who moves by load.
+    /// The automatic load balancer.
     balancer: Balancer,
-    /// Submitted jobs.
+    /// The manager of submitted jobs.
     jobs: Jobs,
     /// Sockets that have the same path on every node.
     ports: Option<ports::Ports>,
-    /// What has happened.
+    /// Log of recent events.
     log: EventLog,
-    /// What the others are told of this node.
+    /// Builds the reports that are sent to other nodes.
     reporter: Reporter,
     started: Instant,
-    /// For the tasks that wait for something outside; they report back as events.
+    /// Sender with which background tasks report back to the event loop.
     events: mpsc::Sender<Event>,
 }
 
@@ -135,7 +135,7 @@ impl Agent {
         }
     }
 
-    /// Takes in what happened: the only place where an agent changes.
+    /// Handles one event. This is the only place where the agent's state changes.
     fn handle(&mut self, event: Event) {
         match event {
             Event::Second => self.on_second(),
@@ -225,20 +225,21 @@ impl Agent {
         for (id, connection) in self.peers.next_in_turn() {
             let (report, details) = (told.clone(), self.details_for(id, &details));
             tokio::spawn(async move {
-                // An agent that does not even take in a report is dead or cut off: its successor is to be dialled.
+                // A peer that does not even acknowledge a report is dead or unreachable. Close the connection, so that
+                // it is redialled.
                 if peers::ask(&connection, &PeerRequest::Report(Box::new(report))).await.is_err() {
-                    connection.close(CODE_DONE, "no answer to a report");
+                    connection.close(CODE_DONE, "no reply to a status report");
                 } else if let Some(details) = details {
-                    // The next second makes up for lost details.
+                    // Lost details are sent again with the next report.
                     let _ = peers::ask(&connection, &PeerRequest::Details(Box::new(details))).await;
                 }
             });
         }
     }
 
-    /// Takes the steps by which another authority takes over, as far as the cluster has agreed on them.
+    /// Performs the steps of a CA rotation that have been committed.
     fn follow_rotation(&mut self) {
-        // What was agreed before the start can be of an earlier rotation.
+        // Wait until the state is current: a stale one may describe an earlier rotation.
         if self.jobs.is_current() {
             let (agreed, handle) = (self.consensus.state(), self.consensus.part.handle());
             self.credentials.follow_rotation(&self.peers, &agreed, handle);
@@ -248,7 +249,7 @@ impl Agent {
     fn on_joiner(&mut self, name: &str, renews: bool, from: SocketAddr, result: Result<(), String>) {
         match result {
             Ok(()) => {
-                let done = if renews { "was given another certificate, at" } else { "joined from" };
+                let done = if renews { "was issued a new certificate, at" } else { "joined from" };
                 let text = format!("{name} {done} {}", from.ip());
                 self.note(EventLevel::Info, About::node(name), text);
             }
@@ -259,18 +260,18 @@ impl Agent {
         }
     }
 
-    /// Nothing moves to these nodes by load.
+    /// Removes these nodes as targets for load balancing.
     fn lose_sight(&mut self, nodes: Vec<NodeNumber>) {
         nodes.into_iter().for_each(|node| self.balancer.lose_sight(node));
     }
 
-    /// Finds a process of this node that the caller may move.
+    /// Finds a process of this node that the caller may migrate.
     fn find(&self, pid: u32, caller: Caller) -> Result<Process, Failure> {
         let name = |namespace| self.peers.in_namespace(&self.node.machine.boot_id, namespace);
         self.programs.find(pid, caller, name)
     }
 
-    /// Tells the users something about this node itself.
+    /// Adds notices about this node to the event log.
     fn tell(&mut self, notices: impl IntoIterator<Item = Notice>) {
         for (level, text) in notices {
             self.note(level, About::node(&self.node.me.name), text);

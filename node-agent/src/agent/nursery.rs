@@ -1,7 +1,7 @@
-//! Starting wardens, finding those that a former agent started, and talking to them.
+//! Starts wardens, finds those that a previous agent started, and connects to them.
 //!
-//! A warden is a session of its own with its own log file, so that nothing of it ends when its agent does. Each
-//! question goes over a connection of its own; a move keeps one from `Prepare` to its end.
+//! Each warden runs in its own session with its own log file, so that it survives its agent. Each request uses a new
+//! connection; a move keeps one connection from `Prepare` to its end.
 
 use std::fs::{self, File};
 use std::io;
@@ -34,53 +34,53 @@ pub(super) use news::Homecoming;
 pub(super) use talk::{Conversation, WardenError, is_served, partners, requirements, status, tell};
 pub(super) use udp_ports::{NoUdpPorts, UdpPorts};
 
-/// What this node's wardens are started with.
+/// Starts and finds this node's wardens, and holds the settings that they are started with.
 #[derive(Debug)]
 pub(super) struct Nursery {
-    /// The `homing` binary.
+    /// Path of the `homing` binary.
     pub(super) program: PathBuf,
-    /// Where the sockets are.
+    /// Directory of the wardens' control sockets.
     pub(super) dir: PathBuf,
-    /// The address that others are told.
+    /// The IP address that is advertised to peers.
     pub(super) ip: std::sync::RwLock<IpAddr>,
-    /// What their UDP sockets are bound to if nobody has chosen an address: all of them.
+    /// Wildcard address to which wardens bind their UDP sockets, if no address was configured.
     pub(super) everywhere: Option<IpAddr>,
-    /// Where others reach those, if that is elsewhere.
+    /// External address at which peers reach the wardens, if it differs from the local one.
     pub(super) announced: Option<IpAddr>,
-    /// Their UDP ports.
+    /// Range of UDP ports for wardens.
     pub(super) ports: Ports,
-    /// Each user's share of those ports.
+    /// Each user's share of the wardens' UDP ports.
     pub(super) port_shares: UdpPorts,
-    /// This node.
+    /// Name of this node.
     pub(super) node_name: String,
-    /// This node.
+    /// ID of this node.
     pub(super) node_id: NodeId,
-    /// Whether processes of uid 0 may move.
+    /// Whether processes of UID 0 may migrate.
     pub(super) allow_root: bool,
-    /// The lease of families that are away from here, in seconds.
+    /// Lease duration for this home's families while they are away, in seconds.
     pub(super) lease_s: u32,
-    /// What this node does not offer to guests.
+    /// Resources that this node withholds from guest processes.
     pub(super) reserve: Reserve,
-    /// What a family from elsewhere may take of this node's memory.
+    /// Maximum memory that one guest family may use on this node, in bytes.
     pub(super) family_memory_bytes: u64,
-    /// What this machine cannot do for moves.
+    /// Known reasons why processes cannot migrate to or from this machine.
     pub(super) obstacles: Known,
-    /// Held while a home warden starts, chosen by PID: two of them for one process would fight for it.
+    /// Locks, selected by PID, that are held while a home warden starts, so that no process gets two competing wardens.
     pub(super) starting: [Mutex<()>; 32],
-    /// Read while any warden starts: between two looks at its socket that is no longer the former one's.
+    /// Read-locked while any warden starts, so that a cleanup cannot mistake its new socket for a dead warden's.
     pub(super) births: RwLock<()>,
 }
 
 impl Nursery {
-    /// What the UDP sockets of wardens that start now are bound to.
+    /// Returns the address to which newly started wardens bind their UDP sockets.
     pub(super) fn bound(&self) -> IpAddr {
         self.everywhere.unwrap_or_else(|| self.ip())
     }
 
-    /// Where whoever is at `peer` reaches the wardens.
+    /// Returns the address at which a peer with address `peer` can reach this node's wardens.
     pub(super) fn reached_from(&self, peer: Option<IpAddr>) -> IpAddr {
         let leading = || peer.filter(|_| self.everywhere.is_some()).and_then(address::towards);
-        // A router forwards the ports as they are.
+        // With an external address, the router is assumed to forward the UDP ports unchanged.
         self.announced.or_else(leading).unwrap_or_else(|| self.ip())
     }
 
@@ -88,19 +88,19 @@ impl Nursery {
         *self.ip.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has others be told another address from now on.
+    /// Sets the address that is advertised to peers.
     pub(super) fn set_ip(&self, ip: IpAddr) {
         *self.ip.write().unwrap_or_else(PoisonError::into_inner) = ip;
     }
 
-    /// The socket of the home warden of a process; the start time keeps a reused pid apart.
+    /// Returns the socket path of a process's home warden. The start time guards against PID reuse.
     #[must_use]
     pub(super) fn home_socket(&self, pid: u32, start_ticks: u64) -> PathBuf {
         home_warden_file(&self.dir, pid, start_ticks, "sock")
     }
 
-    /// The socket of a guest warden. The epoch keeps a family's next stay apart from the end of its last one, and an
-    /// attempt from one whose warden still waits for a home warden that will not come.
+    /// Returns an unused socket path for a guest warden. The epoch separates a family's next stay from its previous
+    /// one, and the attempt number separates a retry from a warden that is still waiting for a failed attempt.
     fn guest_socket(&self, process: ProcessId, epoch: u64) -> PathBuf {
         let ProcessId { home, pid, start_ticks } = process;
         let name = format!("guest-{home}-{pid}-{start_ticks}-{epoch}");
@@ -115,7 +115,7 @@ impl Nursery {
     /// Connects to the home warden of a process, starting it if there is none.
     ///
     /// # Errors
-    /// When it does not start, with what it said; when it is not there by `deadline`.
+    /// Fails with the warden's last log line if it exits, or if it is not listening by `deadline`.
     pub(super) async fn home_warden(
         &self,
         pid: u32,
@@ -129,7 +129,7 @@ impl Nursery {
             return Ok(conversation);
         }
         remove_remains(&socket);
-        // If the process is gone, its warden reports that and ends.
+        // If the process is gone, its warden reports that and exits.
         let ports = self.port_shares.claim(proc::process(pid).map_or(0, |process| process.uids[0]))?;
         let start = async || {
             let mut command = self.command("home", &socket)?;
@@ -151,8 +151,8 @@ impl Nursery {
             }
             let ended_how = child.try_wait().map_err(WardenError::Start)?;
             if ended_how.is_some_and(|how| how.success()) && Instant::now() < deadline {
-                // Somebody else, who only asks how the family is, has found the new socket first and has left: with no
-                // other visitor the warden took itself for one that is not needed.
+                // A status query connected to the new socket first and disconnected, so the warden considered itself
+                // idle and exited. Start it again.
                 child = start().await?;
             } else if ended_how.is_some() {
                 let error = ended(&socket);
@@ -167,10 +167,10 @@ impl Nursery {
         }
     }
 
-    /// Starts a guest warden for an offer; returns its pid and its socket, too.
+    /// Starts a guest warden for an offer. Returns its acceptance, its PID and its socket path.
     ///
     /// # Errors
-    /// When it does not start, with what it said; when it does not answer by `deadline`.
+    /// Fails with the warden's last log line if it exits, or if it does not reply by `deadline`.
     pub(super) async fn guest_warden(
         &self,
         offer: &Offer,
@@ -184,7 +184,7 @@ impl Nursery {
         let mut child = spawn(command).await?;
         let (Some(stdin), Some(stdout), Some(pid)) = (child.stdin.take(), child.stdout.take(), child.id())
         else {
-            return Err(WardenError::Start(io::Error::other("no pipes to it")));
+            return Err(WardenError::Start(io::Error::other("the warden's stdin and stdout are not piped")));
         };
         let exchange = async {
             Writer::new(stdin).send(offer, &[]).await.map_err(WardenError::Talk)?;
@@ -196,7 +196,7 @@ impl Nursery {
                 reap(child, ports);
                 Ok((accept, pid, socket))
             }
-            // What a dying warden wrote to its log says more than a broken pipe.
+            // If the warden has exited, its log explains more than a broken pipe does.
             Ok(Err(error)) => {
                 let ended_by_itself = timeout_at(deadline, child.wait()).await.is_ok();
                 let error = if ended_by_itself { ended(&socket) } else { error };
@@ -210,14 +210,14 @@ impl Nursery {
         }
     }
 
-    /// Removes what a warden that is gone has left, unless one is just starting: then the next second will do.
+    /// Removes the files of a dead warden, unless any warden is starting. In that case the next periodic sweep does it.
     pub(super) fn sweep(&self, socket: &Path) {
         if let Ok(_none) = self.births.try_write() {
             remove_remains(socket);
         }
     }
 
-    /// The sockets of this node's wardens of one family.
+    /// Returns the socket paths of this node's wardens for one family.
     #[must_use]
     pub(super) fn sockets_of(&self, process: ProcessId) -> Vec<PathBuf> {
         let ProcessId { home, pid, start_ticks } = process;
@@ -230,13 +230,13 @@ impl Nursery {
         self.sockets().into_iter().filter(is_of_it).collect()
     }
 
-    /// The sockets in the directory.
+    /// Returns the socket paths of all wardens.
     #[must_use]
     pub(super) fn sockets(&self) -> Vec<PathBuf> {
         self.files("sock").collect()
     }
 
-    /// What the wardens have in the directory, by its kind.
+    /// Returns the files with this extension in the wardens' directory.
     fn files(&self, kind: &'static str) -> impl Iterator<Item = PathBuf> {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
         entries.filter(move |path| path.extension().is_some_and(|extension| extension == kind))
@@ -258,18 +258,19 @@ impl Nursery {
     }
 }
 
-/// Spawns off the agent's thread: the caller waits for the child's `exec`, which on a crowded node takes a scheduling round.
+/// Spawns a warden off the agent's thread: spawning waits for the child's `exec`, which takes a scheduling round on an
+/// overloaded node.
 async fn spawn(mut command: Command) -> Result<Child, WardenError> {
     let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
     spawned.map_err(io::Error::other).and_then(|child| child).map_err(WardenError::Start)
 }
 
-/// Removes the socket and the log of a warden that is gone.
+/// Removes the socket, log and other files of a warden, unless it is still listening.
 fn remove_remains(socket: &Path) {
     if is_served(socket) {
         return;
     }
-    // They may be gone already; whatever stays is removed with the next warden of this name.
+    // The files may already be gone. Any that remain are removed with the next warden of this name.
     let _ = fs::remove_file(socket);
     let _ = fs::remove_file(log_file(socket));
     let _ = fs::remove_file(socket.with_extension(UNHEARD_FILE));
@@ -281,11 +282,12 @@ fn log_file(socket: &Path) -> PathBuf {
 
 fn ended(socket: &Path) -> WardenError {
     let log = fs::read_to_string(log_file(socket)).unwrap_or_default();
-    let last = log.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("it said nothing");
+    let last = log.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("its log is empty");
     WardenError::Ended(last.trim().chars().take(LOG_LINE_CHARS_MAX).collect())
 }
 
-/// A warden lives on after its agent, but while the agent lives, it is its parent and must reap it.
+/// Reaps the warden when it exits, and releases its UDP ports. A warden can outlive its agent, but until then the agent
+/// is its parent.
 fn reap(mut child: Child, ports: Claim) {
     tokio::spawn(async move {
         let _ = child.wait().await;
@@ -293,19 +295,19 @@ fn reap(mut child: Child, ports: Claim) {
     });
 }
 
-/// Ends a warden that nobody has talked to yet.
+/// Kills a warden that has not been given any work yet, and removes its files.
 async fn abandon(mut child: Child, socket: &Path) {
-    // It may have ended by itself meanwhile.
+    // It may already have exited.
     let _ = child.kill().await;
     remove_remains(socket);
 }
 
-/// At one move in one epoch, as long as their wardens are still there.
+/// Maximum number of guest wardens that can exist at once for one family and epoch.
 const ATTEMPTS_MAX: u32 = 16;
 
 const CONNECT_RETRY: Duration = Duration::from_millis(5);
 
-/// Characters of a warden's last words that go into a message.
+/// Maximum number of characters of a warden's last log line that are included in an error.
 const LOG_LINE_CHARS_MAX: usize = 400;
 
 #[cfg(test)]

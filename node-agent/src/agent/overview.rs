@@ -1,4 +1,4 @@
-//! The view of the cluster that one caller gets.
+//! Builds the view of the cluster, filtered by what the caller is allowed to see.
 
 use std::collections::BTreeMap;
 
@@ -62,7 +62,7 @@ impl Agent {
         view::fitted(view)
     }
 
-    /// Adds the processes of this node that could be moved but never were.
+    /// Adds the processes of this node that are not managed but that the caller could migrate.
     fn add_uncared(&self, view: &mut View, caller: Caller) {
         let own = proc::network_namespace(0).ok();
         let mut allowed = BTreeMap::new();
@@ -98,5 +98,5 @@ impl Agent {
     }
 }
 
-/// Events that one view carries.
+/// Maximum number of events in one view.
 const EVENTS_SHOWN_MAX: usize = 100;

@@ -24,12 +24,12 @@ pub(super) struct Ports {
     pub(super) registrar: Registrar,
     listing: watch::Receiver<Option<Listing>>,
     notices: mpsc::Receiver<Text>,
-    /// The number of the connection over which each node is told.
+    /// For each node, the serial number of the connection on which this node's listings are being sent.
     told: HashMap<NodeId, u64>,
 }
 
 impl Agent {
-    /// Sets the registrar going. A node that cannot have ports serves all the same.
+    /// Starts the registrar. If that fails, the agent runs without ports.
     pub(super) fn open_ports(&mut self, options: &Options) {
         let (root, me) = (options.dirs.ports(), &self.node.me);
         let registrar = match Registrar::new(root.clone(), &me.name) {
@@ -37,7 +37,7 @@ impl Agent {
             Err(error) => {
                 return self.tell([(
                     EventLevel::Warning,
-                    format!("no ports: cannot make {}: {error}", root.display()),
+                    format!("ports are disabled: cannot create {}: {error}", root.display()),
                 )]);
             }
         };
@@ -106,7 +106,7 @@ async fn keep_telling(connection: Connection, mut listing: watch::Receiver<Optio
     }
 }
 
-/// The name of a fact: the node takes listings.
+/// Name of the capability that advertises that a node accepts port listings.
 pub(super) const HAS_PORTS: &str = "has ports";
 
 const NOTICES_MAX: usize = 16;

@@ -1,4 +1,4 @@
-//! What agents say to each other: one request and one response per stream.
+//! The protocol between agents: one request and one response per stream.
 
 use cluster::queue::TaskId;
 use machine::proc;
@@ -17,149 +17,152 @@ use crate::members::Member;
 use crate::mover::Refusal;
 use jobs::output::{Piece, Stream};
 
-/// What an agent asks another.
+/// A request from one agent to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum PeerRequest {
-    /// Who I am and whom I know; answered by `Hello`.
+    /// Introduces the sender and lists the members that it knows. Reply: `Hello`.
     Hello(Hello),
-    /// What is going on at my node; answered by `Noted`.
+    /// The sender's periodic status report. Reply: `Ack`.
     Report(Box<Report>),
-    /// Would you take this body? Answered by `Refused`, empty if so.
+    /// Asks whether the receiver would accept this family. Reply: `Refused`, with an empty list if it would.
     Check(Box<Offer>),
-    /// Take this body: start a warden; answered by `Accepted` or `Refused`.
+    /// Asks the receiver to accept this family and start a guest warden. Reply: `Accepted` or `Refused`.
     Place(Box<Offer>),
-    /// My warden of this key, of the family of this process, was killed; answered by `Noted`.
+    /// Reports that one of the sender's wardens was killed. Reply: `Ack`.
     WardenGone {
         /// The family's first process.
         process: ProcessId,
-        /// The warden.
+        /// Hash of the killed warden's key.
         key: KeyHash,
     },
-    /// Sign another certificate for my key; answered by `Certified`.
+    /// Requests a new certificate for the sender's key. Reply: `Certified`.
     Certify {
-        /// The signing request, DER.
+        /// The certificate signing request, DER-encoded.
         request_der: Vec<u8>,
     },
-    /// A family of yours that I hold would fare better elsewhere; answered by `Decided`.
+    /// Sent by a guest to a family's home, to propose migrating the family elsewhere. Reply: `Decided`.
     Wish(Box<Wish>),
-    /// Have you room for this family of mine? Answered by `Room`, or not at all where loads are not known yet.
+    /// Asks whether the receiver has capacity for one of the sender's families. Reply: `Capacity`, or none if loads are
+    /// not known yet.
     Room(Box<Room>),
-    /// A piece of the output of a task whose home you are, for this user; answered by `Output`.
+    /// Requests a chunk of the output of a task whose home is the receiver, on behalf of a user. Reply: `Output`.
     Output {
-        /// Which task.
+        /// The task to read from.
         task: TaskId,
-        /// Which attempt.
+        /// Number of the attempt.
         attempt: u32,
-        /// Which output.
+        /// Standard output or standard error.
         stream: Stream,
-        /// From this byte on.
+        /// Byte offset at which to start reading.
         offset: u64,
-        /// The user who asks.
+        /// User ID of the requester.
         by: u32,
     },
-    /// Send a signal to a task whose home you are, for this user; answered by `Signalled`.
+    /// Sends a signal to a task whose home is the receiver, on behalf of a user. Reply: `Signalled`.
     Signal {
-        /// Which task.
+        /// The task to signal.
         task: TaskId,
-        /// Which attempt.
+        /// Number of the attempt.
         attempt: u32,
-        /// As in signal(7).
+        /// Signal number, as in signal(7).
         signal: i32,
-        /// The user who asks.
+        /// User ID of the requester.
         by: u32,
     },
-    /// What is there to know about your node? Answered by `Facts`, or not at all by a node that does not know this
-    /// question.
+    /// Requests the receiver's capabilities. Reply: `Capabilities`, or none from a version that lacks this request.
     Facts,
-    /// Open a port of your wardens for a moment and send back this mark; answered by `Echo`. Only for those who tell that they
-    /// know this question.
+    /// Asks the receiver to open a warden UDP port briefly and echo the nonce on it. Reply: `Echo`. Sent only to nodes
+    /// that advertise this capability.
     Echo {
-        /// The mark.
+        /// Random value that identifies the probe datagrams.
         mark: u64,
     },
-    /// These are my ports; answered by `Noted`. Only for those who tell that they have ports.
+    /// Lists the sender's ports. Reply: `Ack`. Sent only to nodes that advertise support for ports.
     Ports(Listing),
-    /// Which ends of pipes and connections have your programs? Answered by `Ends`; only for those who tell that they know it.
+    /// Requests the ends of pipes and connections that the receiver's programs hold. Reply: `Ends`. Sent only to nodes
+    /// that advertise this capability.
     Ends,
-    /// Which of them have direct ways? Answered by `LentEnds`; only for those who tell that they know it.
+    /// Asks which of those ends are offloaded to direct channels. Reply: `OffloadedEnds`. Sent only to nodes that
+    /// advertise this capability.
     LentEnds,
-    /// More of what is going on at my node; answered by `Noted`. Only for nodes that manage process trees.
+    /// Additional status that does not fit in `Report`. Reply: `Ack`. Sent only to nodes that manage process trees.
     Details(Box<Details>),
-    /// End what the finished tasks of a job have left running at your node; answered by `LeftoversEnded`. Only for nodes that
-    /// manage process trees.
+    /// Terminates the processes that a job's finished tasks have left running on the receiver. Reply:
+    /// `LeftoversKilled`. Sent only to nodes that manage process trees.
     EndLeftovers {
-        /// The job.
+        /// Job number.
         job: u64,
-        /// Only this task.
+        /// Index of a single task, or `None` for all tasks.
         index: Option<u32>,
-        /// The user who asks.
+        /// User ID of the requester.
         by: u32,
     },
 }
 
-/// What the other answers.
+/// The response to a [`PeerRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum PeerResponse {
-    /// To `Hello`.
+    /// Reply to `Hello`.
     Hello(Hello),
-    /// To `Report`, `WardenGone` and `Ports`.
+    /// Reply to `Report`, `Details`, `WardenGone` and `Ports`.
     Noted,
-    /// To `Place`: this warden waits.
+    /// Reply to `Place`: the guest warden that is now waiting for the family.
     Accepted(Accept),
-    /// To `Check` and `Place`: why not.
+    /// Reply to `Check` and `Place`: the reasons for refusing the family.
     Refused(Vec<Refusal>),
-    /// To `Certify`: the certificate, PEM, or why there is none.
+    /// Reply to `Certify`: the PEM-encoded certificate, or an error message.
     Certified(Result<String, String>),
-    /// To `Wish`: it goes to this node, or stays.
+    /// Reply to `ProposeMove`: the chosen target node, or `None` if the family stays.
     Decided(Option<NodeNumber>),
-    /// To `Room`.
+    /// Reply to the `Capacity` request.
     Room(Box<RoomAnswer>),
-    /// To `Output`: the bytes and what the disk did not take, or why not.
+    /// Reply to `Output`: the chunk and the number of bytes that could not be written to disk, or an error message.
     Output(Result<(Piece, u64), String>),
-    /// To `Signal`: done, or why not.
+    /// Reply to `Signal`: success or an error message.
     Signalled(Result<(), String>),
-    /// To `Facts`.
+    /// Reply to the `Capabilities` request.
     Facts(Facts),
-    /// To `Echo`: where, if there is a free port.
+    /// Reply to `Echo`: the echo socket, or `None` if no UDP port is free.
     Echo(Option<Echo>),
-    /// To `Ends`.
+    /// Reply to the `Ends` request.
     Ends(Vec<Held>),
-    /// To `LentEnds`: their inodes.
+    /// Reply to `OffloadedEnds`: the inode numbers of those ends.
     LentEnds(Vec<u64>),
-    /// To `EndLeftovers`: whether there were any, or why they were not ended.
+    /// Reply to `KillLeftovers`: whether there were any leftover processes, or an error message.
     LeftoversEnded(Result<bool, String>),
 }
 
-/// An agent introduces itself.
+/// The message with which an agent introduces itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The sender. Its id and name must be those of its certificate.
     pub member: Member,
-    /// Where it runs.
+    /// The machine that the sender runs on.
     pub machine: Machine,
-    /// Whom else it knows.
+    /// The other members that the sender knows.
     pub members: Vec<Member>,
-    /// It holds the cluster's authority.
+    /// Whether the sender holds the key of the cluster's CA.
     pub signs: bool,
 }
 
-/// Tells nodes that share one machine apart: a process belongs to the node in whose network namespace it runs.
+/// Identifies one boot of a node. Several nodes can share a machine: a process belongs to the node in whose network
+/// namespace it runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
-    /// The same on all nodes of one machine.
+    /// The kernel's boot ID, which is the same for all nodes on one machine.
     pub boot_id: String,
-    /// The node's network namespace there.
+    /// Inode number of the node's network namespace.
     pub network_namespace: u64,
-    /// When the node's first process started, in clock ticks: another time, or another boot, means that nothing of what
-    /// ran there is left.
+    /// Start time of the node's PID 1, in clock ticks. If it or the boot ID changes, none of the node's earlier
+    /// processes survive.
     pub started_ticks: u64,
 }
 
 impl Machine {
-    /// Where this agent runs.
+    /// Returns the machine that this process runs on.
     ///
     /// # Errors
-    /// When `/proc` is not there.
+    /// If `/proc` is not mounted.
     pub fn of_this_process() -> std::io::Result<Machine> {
         let started_ticks = proc::process(1).map_or(0, |first| first.start_ticks);
         Ok(Machine {
@@ -170,53 +173,53 @@ impl Machine {
     }
 }
 
-/// What is going on at one node, sent once a second. A lost one is made good by the next.
+/// A node's status, sent once a second. A lost report is superseded by the next.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Report {
-    /// When the agent was started, in milliseconds since 1970-01-01 UTC: a greater one numbers its events anew.
+    /// Start time of the agent, in milliseconds since 1970-01-01 UTC. Event numbers restart with each incarnation.
     pub incarnation: u64,
-    /// The node itself.
+    /// Load of the node as a whole.
     pub sample: NodeSample,
-    /// The processes in care whose home it is, with names only: command lines stay at home.
+    /// The managed processes whose home is this node, with command names only: full command lines are never sent.
     pub processes: Vec<Process>,
-    /// The bodies that it holds for other homes.
+    /// The bodies that the node hosts for other homes.
     pub bodies: Vec<BodySample>,
-    /// Traffic of its processes.
+    /// Traffic of the node's processes.
     pub flows: Vec<Flow>,
-    /// Moves of its processes.
+    /// Migrations of the node's processes that are in progress.
     pub moves: Vec<MoveInProgress>,
-    /// Its latest events with their numbers, oldest first.
+    /// The node's latest events with their sequence numbers, oldest first.
     pub events: Vec<(u64, LoggedEvent)>,
 }
 
 /// A node's load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeSample {
-    /// Busy share of all processors, 0 to 100.
+    /// Utilization of all CPUs, from 0 to 100.
     pub cpu_percent: f32,
-    /// Processors.
+    /// Number of CPUs.
     pub cpus: u32,
     /// Memory in use.
     pub mem_used_bytes: u64,
-    /// Memory it has.
+    /// Total memory.
     pub mem_total_bytes: u64,
-    /// Why it takes nobody, if somebody has said so.
+    /// Why the node accepts no guest processes, if it has been closed.
     pub closed: Option<Closed>,
-    /// Its disk has lately refused the record of a job.
+    /// Whether writing a job record to the node's disk has failed recently.
     pub disk_fails: bool,
 }
 
-/// A body's use of its guest node.
+/// The resources that a body uses on its guest.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct BodySample {
     /// The family's first process.
     pub family: ProcessId,
     /// This process's pid at home.
     pub pid: u32,
-    /// Processor time, 100 for one whole processor.
+    /// CPU usage, where 100 is one full core.
     pub cpu_percent: f32,
     /// Resident memory.
     pub rss_bytes: u64,
-    /// Threads.
+    /// Number of threads.
     pub threads: u32,
 }

@@ -1,53 +1,54 @@
-//! Who may do what: one row for each thing that can be asked of an agent.
+//! The permission table: one row for each action that can be requested from an agent.
 //!
-//! A new verb needs a row here and a question: `caller.may(Action::Verb, owner)`.
+//! A new verb needs a row here and a check: `caller.may(Action::Verb, owner)`.
 
-/// How somebody stands to what he asks about.
+/// The caller's relationship to the process or job that a request refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// It is his.
+    /// The caller is the owner.
     Owner,
-    /// It is somebody else's.
+    /// The caller is an unrelated user.
     Other,
-    /// It is somebody else's, but not root's, and he is in the group [`GROUP`].
+    /// The caller is in the group [`GROUP`], and the owner is another user but not root.
     Member,
-    /// He is root.
+    /// The caller is root.
     Root,
-    /// It is another node, by its certificate.
+    /// The caller is another node, authenticated by its certificate.
     Node,
 }
 
 impl Standing {
-    /// Of a local user to what belongs to `owner`.
+    /// Returns the role of the local user `uid` with respect to something that belongs to `owner`.
     pub(super) fn of(uid: u32, owner: u32, is_member: impl FnOnce() -> bool) -> Standing {
         match uid {
             0 => Standing::Root,
             _ if uid == owner => Standing::Owner,
-            // Whoever moves a program can have it read by the root of another machine: root's is root's business.
+            // Migrating a program exposes its memory to root on another machine, so only root may migrate root's
+            // programs.
             _ if owner != 0 && is_member() => Standing::Member,
             _ => Standing::Other,
         }
     }
 }
 
-/// A cell of the table.
+/// One cell of the permission table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum May {
     Yes,
     No,
 }
 
-/// Writes the table and the actions that it is about.
+/// Generates the `Action` enum and the permission table.
 macro_rules! rights {
     ($($(#[$doc:meta])* $action:ident $owner:ident $other:ident $member:ident $root:ident $node:ident;)*) => {
-        /// What somebody may want to do.
+        /// An action that requires permission.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(super) enum Action {
             $($(#[$doc])* $action,)*
         }
 
         impl Action {
-            /// Whether the table says yes.
+            /// Returns whether the table allows this action for `role`.
             #[must_use]
             pub(super) fn is_allowed(self, standing: Standing) -> bool {
                 let [owner, other, member, root, node] = match self {
@@ -68,15 +69,15 @@ macro_rules! rights {
 
 rights! {
     //            owner other member root node
-    /// Take a process into care, move it, ask why it stays.
+    /// Manage a process, migrate it, or ask why it cannot migrate.
     Use           Yes   No    Yes    Yes  No;
-    /// See that there is a process, its name, its load and where it is.
+    /// See that a process exists, with its name, load and location.
     List          Yes   Yes   Yes    Yes  Yes;
-    /// Read its arguments, which can hold secrets.
+    /// Read the arguments of a process, which can contain secrets.
     ReadCommand   Yes   No    No     Yes  No;
-    /// Make, list and revoke tokens, remove nodes.
+    /// Create, list and revoke tokens, and remove nodes.
     Govern        No    No    No     Yes  No;
 }
 
-/// The group whose members may use the processes of all users but root.
+/// The group whose members may manage and migrate the processes of all users except root.
 pub(super) const GROUP: &str = "homing";

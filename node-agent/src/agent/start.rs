@@ -1,4 +1,4 @@
-//! How an agent begins and ends: its files are read, its doors opened, and what brings it events is set going.
+//! Agent startup and shutdown: reads the node's files, opens its sockets and spawns the tasks that produce events.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -44,45 +44,45 @@ use crate::service;
 use crate::trial::Known;
 use machine::proc::unix_ms;
 
-/// What an agent is started with.
+/// Startup options of an agent.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The node's directories.
     pub dirs: Dirs,
-    /// Where it answers the command line.
+    /// Path of the Unix socket for the command line.
     pub socket: PathBuf,
-    /// Where it listens from now on.
+    /// New listen address, which is saved for later starts.
     pub listen: Option<SocketAddr>,
-    /// Where others reach it from now on, if that is elsewhere.
+    /// New advertised address, if it differs from the listen address. It is saved for later starts.
     pub announce: Option<SocketAddr>,
-    /// UDP ports of its wardens.
+    /// UDP port range for the wardens.
     pub ports: Ports,
-    /// Whether processes of uid 0 may move from and to this node.
+    /// Whether processes of uid 0 may migrate from and to this node.
     pub allow_root: bool,
-    /// Whom other nodes may speak for at its ports.
+    /// The users on whose behalf other nodes may connect to this node's ports.
     pub port_users: Vec<Trust>,
-    /// The lease of its processes that are away, in seconds.
+    /// Lease duration for this node's processes that are away, in seconds.
     pub lease_s: u32,
-    /// What it does not offer to guests.
+    /// Resources that are not offered to guest processes.
     pub reserve: Reserve,
-    /// How it takes part when processes move by load.
+    /// Load-balancing settings.
     pub balancing: Balancing,
-    /// Which protocol versions it speaks with other agents.
+    /// The protocol versions that the agent supports with other agents.
     pub versions: Versions,
-    /// The `homing` binary, for wardens.
+    /// Path of the `homing` binary, which is used to start wardens.
     pub program: PathBuf,
 }
 
 /// Serves this node until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// When the node is in no cluster, another agent serves it already, or a socket cannot be opened.
+/// If the node is in no cluster, another agent already serves it, or a socket cannot be opened.
 pub async fn serve(options: Options) -> Result<(), AgentError> {
     let mut node: NodeFile = read_json(&options.dirs.node_file())?
         .ok_or_else(|| AgentError::NoNode { state: options.dirs.state.clone() })?;
     let identity = NodeIdentity::load(&options.dirs.identity())?;
     options.dirs.make_run()?;
-    // A node of an earlier version has no place for records of jobs yet.
+    // A node that an earlier version created has no directory for job records yet.
     options.dirs.make_state()?;
     have_descriptors();
     let former = node.clone();
@@ -115,7 +115,7 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
         });
     }
     tracing::info!(
-        "{} of {} serves at {}, UDP {}",
+        "node {} of cluster {} is listening on {} and UDP {}",
         node.name,
         node.cluster,
         options.socket.display(),
@@ -125,16 +125,16 @@ pub async fn serve(options: Options) -> Result<(), AgentError> {
         tracing::warn!("systemd may undo the limits of guests until {GUESTS_UNIT} runs; see `homing doctor`");
     }
     if let Err(error) = service::tell_ready() {
-        tracing::warn!(%error, "whoever has started this agent does not know that it serves");
+        tracing::warn!(%error, "cannot notify the service manager that the agent is ready");
     }
     let ended = agent.run(queue, &endpoint).await;
-    // The next agent also removes a socket that nobody serves.
+    // A failure is harmless: the next agent also removes a stale socket.
     let _ = std::fs::remove_file(&options.socket);
     endpoint.close().await;
     ended
 }
 
-/// An agent that knows what its files tell, and has met nobody.
+/// Builds an agent from the node's files. It is not connected to any peer yet.
 pub(super) fn prepare(
     options: &Options,
     (node, bound): (&NodeFile, IpAddr),
@@ -208,7 +208,7 @@ fn have_descriptors() {
     if given.current.is_some_and(|current| current < wanted)
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..given })
     {
-        tracing::warn!(%error, "this agent and its wardens may run out of descriptors");
+        tracing::warn!(%error, "cannot raise RLIMIT_NOFILE; this agent and its wardens may run out of file descriptors");
     }
 }
 
@@ -222,8 +222,8 @@ async fn accept_peers(endpoint: Arc<AgentEndpoint>, events: mpsc::Sender<Event>)
     }
 }
 
-/// For the most processes that a family may have.
+/// Wanted limit on open files, which is enough for the largest allowed family.
 const DESCRIPTORS: u64 = 20_000;
 
-/// Events that wait for the loop; whoever brings more waits.
+/// Capacity of the agent's event queue. Senders wait while it is full.
 pub(super) const EVENTS_MAX: usize = 1024;

@@ -1,4 +1,4 @@
-//! An agent without a network: what it answers, with a warden that is a task of the test.
+//! Tests of an agent's replies, without a network and with a mock warden that runs as a task.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -41,7 +41,7 @@ struct Lone {
     _dir: tempfile::TempDir,
 }
 
-/// Alpha as its machine remembers it.
+/// Returns the saved configuration of node alpha.
 fn node_at(listen: SocketAddr) -> NodeFile {
     NodeFile {
         cluster: "lab".into(),
@@ -53,7 +53,7 @@ fn node_at(listen: SocketAddr) -> NodeFile {
     }
 }
 
-/// The agent of alpha, which knows of bravo but cannot reach it.
+/// Returns the agent of alpha, which knows of bravo but cannot reach it.
 fn alpha() -> Lone {
     let dir = tempfile::tempdir().unwrap();
     let dirs = Dirs { state: dir.path().join("state"), run: dir.path().join("run") };
@@ -96,7 +96,8 @@ fn alpha() -> Lone {
 }
 
 impl Lone {
-    /// Puts a warden of this test's process in place that answers by `answers`; it closes when that is `None`.
+    /// Starts a mock home warden for the test's own process. It replies with the result of `replies`, and closes the
+    /// connection on `None`.
     fn warden(&self, answers: fn(&Lone, &ToWarden) -> Option<FromWarden>) {
         let (pid, start_ticks) = (self.process.pid, self.process.start_ticks);
         let listener = UnixListener::bind(self.agent.programs.nursery.home_socket(pid, start_ticks)).unwrap();
@@ -171,7 +172,7 @@ impl Lone {
         self.ask(Request::Move(MoveRequest { pid, to, dry_run, wait: true }))
     }
 
-    /// Lets the agent work until the client has an answer.
+    /// Runs the agent's event loop until the client receives a response.
     async fn answer(&mut self, responses: &mut mpsc::Receiver<Response>) -> Response {
         let working = async {
             loop {
@@ -192,7 +193,7 @@ impl Lone {
         }
     }
 
-    /// What the agent answers a node that asks about an offer.
+    /// Sends the agent a `Check` request from node `from`, and returns its refusals.
     async fn check(&mut self, from: NodeId, offer: Offer) -> Vec<Refusal> {
         let (reply, response) = oneshot::channel();
         let request = PeerRequest::Check(Box::new(offer));
@@ -218,7 +219,7 @@ async fn a_node_that_is_not_there_refuses() {
     let responses = alpha.begin_move("bravo", false);
     let failure = alpha.refused(responses).await;
     assert_eq!(failure.code, ExitCode::Refused);
-    assert!(failure.to_string().contains("bravo: it does not answer"), "{failure}");
+    assert!(failure.to_string().contains("bravo: the node does not answer"), "{failure}");
     assert!(alpha.agent.moves.is_empty());
 }
 
@@ -233,7 +234,7 @@ async fn what_the_warden_refuses_is_told_and_nothing_else_happens() {
     let failure = alpha.refused(responses).await;
     assert_eq!(failure.code, ExitCode::Refused);
     assert!(failure.to_string().contains("rw-s"), "{failure}");
-    assert!(alpha.agent.log.latest(1).is_empty(), "a dry run is no event");
+    assert!(alpha.agent.log.latest(1).is_empty(), "a dry run should not log an event");
 }
 
 #[tokio::test]
@@ -255,7 +256,7 @@ async fn a_family_comes_home_and_is_counted() {
     let mut responses = alpha.begin_move("bravo", false);
     assert!(matches!(alpha.answer(&mut responses).await, Response::AlreadyThere { at } if at == "bravo"));
     let mut responses = alpha.begin_move("home", false);
-    let Response::Moved { from, report } = alpha.answer(&mut responses).await else { panic!("not moved") };
+    let Response::Moved { from, report } = alpha.answer(&mut responses).await else { panic!("expected a Moved response") };
     assert_eq!((from.as_str(), report.at.as_str()), ("bravo", "alpha"));
     let cared = alpha.agent.programs.care.get(alpha.process.pid).unwrap();
     assert_eq!((cared.moves, cared.last_pause_us), (1, Some(9000)));
@@ -290,7 +291,7 @@ async fn an_offer_is_checked_before_anything_is_started() {
 async fn the_view_has_a_row_for_each_member() {
     let mut alpha = alpha();
     let mut responses = alpha.ask(Request::View { all: true });
-    let Response::View(view) = alpha.answer(&mut responses).await else { panic!("no view") };
+    let Response::View(view) = alpha.answer(&mut responses).await else { panic!("expected a View response") };
     let states: Vec<_> = view.nodes.iter().map(|node| (node.name.as_str(), node.state.word())).collect();
     assert_eq!(states, [("alpha", "ok"), ("bravo", "lost")]);
     assert!(view.processes.iter().any(|process| process.pid == alpha.process.pid));

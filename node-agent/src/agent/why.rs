@@ -1,4 +1,4 @@
-//! `homing why`: asks the home warden and every node, and changes nothing.
+//! `homing why`: asks the home warden and every node whether a process could migrate. It changes nothing.
 
 use futures::future::join_all;
 use machine::exit::{ExitCode, Failure};
@@ -21,18 +21,18 @@ use crate::api::{Gain, NodeAnswer, Passage, Reason, Response, WhyReport};
 use crate::mover::limits::Limits;
 use crate::mover::{PREPARE_MAX, Refusal};
 
-/// What is to be found out.
+/// The input of a `homing why` query.
 #[derive(Debug)]
 pub(super) struct Question {
     report: WhyReport,
     first: (u32, u64),
-    /// Of its family at a guest; nothing at home.
+    /// Memory of the family at its guest, or 0 at home.
     body_bytes: u64,
     nodes: Vec<Asked>,
     gains: Vec<(String, Gain)>,
 }
 
-/// A node that may say whether it takes the program in.
+/// A node that is asked whether it would accept the program.
 #[derive(Debug)]
 struct Asked {
     id: NodeId,
@@ -43,8 +43,8 @@ struct Asked {
 }
 
 impl Question {
-    /// Gathers what the agent itself knows of a process, and how it would get on at other nodes. Only one of them is asked if it
-    /// is `wanted`.
+    /// Collects what the agent itself knows about a process, including its estimated gain at other nodes. If `wanted`
+    /// is set, only that node is asked.
     pub(super) fn new(
         programs: &Programs,
         peers: &Peers,
@@ -82,7 +82,7 @@ impl Question {
             at,
         };
         if report.at != report.home && wanted.is_none_or(|id| id == nursery.node_id) {
-            // The way home is always open to those who may do there what they like.
+            // A process can always return home unless it is confined.
             let reasons = programs.check_way_home(process).err().map(reason).into_iter().collect();
             report.nodes.push(NodeAnswer { node: report.home.clone(), reasons, gain: None });
         }
@@ -94,7 +94,7 @@ impl Question {
     }
 }
 
-/// Asks the warden, then all nodes at once.
+/// Queries the home warden, then all nodes concurrently.
 pub(super) async fn explain(nursery: &Nursery, question: Question) -> Response {
     let Question { mut report, first, body_bytes, nodes, gains } = question;
     let all_limits: Vec<Limits> = nodes.iter().map(|node| node.limits).collect();
@@ -127,22 +127,23 @@ pub(super) async fn explain(nursery: &Nursery, question: Question) -> Response {
     Response::Why(report)
 }
 
-/// Why a node would not take the program in.
+/// Asks a node for its reasons to refuse the offer.
 async fn check(connection: &Connection, offer: &Offer) -> Vec<Refusal> {
     match peers::ask(connection, &PeerRequest::Check(Box::new(offer.clone()))).await {
-        // No node has more.
+        // Bound the list: a well-behaved node never sends more.
         Ok(PeerResponse::Refused(refusals)) => refusals.into_iter().take(REFUSALS_MAX).collect(),
         Ok(_) => {
-            vec![Refusal::Unreachable { reason: "it answered something else than was asked".into() }]
+            vec![Refusal::Unreachable { reason: "the node sent an unexpected reply".into() }]
         }
         Err(refusal) => vec![refusal],
     }
 }
 
-/// Reasons of one node that are shown.
+/// Maximum number of refusals that are shown per node.
 const REFUSALS_MAX: usize = 16;
 
-/// What the warden says: an offer with what it requires of these nodes, or the reasons why there is none.
+/// Asks the home warden for an offer and for the family's requirements on `nodes`. The inner error lists the reasons
+/// why the family cannot leave.
 async fn prepare(
     nursery: &Nursery,
     (pid, start_ticks): (u32, u64),
@@ -163,15 +164,15 @@ async fn prepare(
             _ => return Err(WardenError::Nonsense),
         }
     };
-    // The warden lives for as long as the conversation is open.
+    // The warden keeps running as long as `connection` is open.
     Ok(Ok((offer, limits::requirements(&nursery.home_socket(pid, start_ticks), nodes).await)))
 }
 
 fn failed(report: &WhyReport, reason: &str) -> Response {
-    let what = format!("cannot look at {} ({}) at {}", report.pid, report.command, report.home);
+    let what = format!("cannot inspect {} ({}) at {}", report.pid, report.command, report.home);
     if proc::has_ended(report.pid) {
-        return Response::Failed(Failure::new(ExitCode::NotFound, what, "it has ended"));
+        return Response::Failed(Failure::new(ExitCode::NotFound, what, "the process has ended"));
     }
-    let why = format!("its home warden is not there: {reason}");
+    let why = format!("its home warden is not available: {reason}");
     Response::Failed(Failure::new(ExitCode::Failed, what, why).next("homing doctor"))
 }

@@ -1,4 +1,4 @@
-//! The command line's end of the agent's socket.
+//! The command line's client for the agent's socket.
 
 use std::fs;
 use std::io;
@@ -13,11 +13,11 @@ use transport::frame::{FrameError, Reader, Writer};
 
 use super::{Greeting, Request, Response, VERSION};
 
-/// A connection to the agent that has greeted.
+/// A connection to the agent that has completed the version handshake.
 #[derive(Debug)]
 pub struct Client {
     socket: PathBuf,
-    /// The agent as it is seen here.
+    /// PID of the agent in the client's PID namespace.
     agent_pid: Option<i32>,
     gone: bool,
     reader: Reader<OwnedReadHalf>,
@@ -25,10 +25,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects and compares versions.
+    /// Connects to the agent and checks that it has the same protocol version.
     ///
     /// # Errors
-    /// `NoAgent` if nobody answers, `Version` if the agent is another version.
+    /// `NoAgent` if no agent replies, `Version` if the agent has another protocol version.
     pub async fn connect(socket: &Path) -> Result<Client, Failure> {
         let began = Instant::now();
         loop {
@@ -37,14 +37,15 @@ impl Client {
             }
             if began.elapsed() > BUSY_MAX {
                 let what = format!("cannot talk to the agent at {}", socket.display());
-                let why = "it hangs up: too many commands talk to it at the same time";
-                return Err(Failure::new(ExitCode::NoAgent, what, why).next("run fewer of them at once"));
+                let why = "the agent keeps closing the connection: too many commands are connected at the same time";
+                return Err(Failure::new(ExitCode::NoAgent, what, why).next("run fewer homing commands at the same time"));
             }
             sleep(BUSY_PAUSE).await;
         }
     }
 
-    /// `None` if the agent hangs up before it says a word, as it does when it has enough to do; nothing was asked yet then.
+    /// Connects and exchanges greetings. Returns `None` if the agent closes the connection without a greeting, as it
+    /// does when it is overloaded. No request has been sent at that point.
     async fn greet(socket: &Path) -> Result<Option<Client>, Failure> {
         let stream = UnixStream::connect(socket).await.map_err(|error| unreachable_agent(socket, &error))?;
         let agent_pid = stream.peer_cred().ok().and_then(|agent| agent.pid());
@@ -73,22 +74,22 @@ impl Client {
                 greeting.version,
                 env!("CARGO_PKG_VERSION"),
             );
-            let next = "restart the agent with the installed version; moved programs do not notice";
+            let next = "restart the agent with the installed version; migrated programs are not affected";
             return Err(Failure::new(ExitCode::Version, client.what(), why).next(next));
         }
         Ok(Some(client))
     }
 
-    /// Asks and returns the answer that ends the request, handing `Progress` to `on_progress`.
+    /// Sends a request and returns its final response. `Progress` responses are passed to `on_progress`.
     ///
     /// # Errors
-    /// What the agent says it could not do, or `NoAgent` if it went away.
+    /// The failure that the agent reports, or `NoAgent` if the connection is lost.
     pub async fn ask(
         &mut self,
         request: &Request,
         mut on_progress: impl FnMut(u32, u64),
     ) -> Result<Response, Failure> {
-        // Until there is an answer.
+        // Stays set if the connection is lost before the final response.
         self.gone = true;
         self.writer.send(request, &[]).await.map_err(|error| self.broken(&error))?;
         loop {
@@ -106,13 +107,14 @@ impl Client {
         }
     }
 
-    /// True if the agent went away before it had answered the last question: whether it did what was asked is unknown.
+    /// Returns whether the connection was lost before the agent replied to the last request. If so, it is unknown
+    /// whether the request was executed.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         self.gone
     }
 
-    /// Whether a process has the same number here and for the agent.
+    /// Returns whether the client and the agent are in the same PID namespace.
     #[must_use]
     pub fn shares_pids(&self) -> bool {
         let agent = self.agent_pid.and_then(|pid| u32::try_from(pid).ok());
@@ -128,17 +130,17 @@ impl Client {
     }
 
     fn closed(&self) -> Failure {
-        Failure::new(ExitCode::NoAgent, self.what(), "it closed the connection").next(NEXT)
+        Failure::new(ExitCode::NoAgent, self.what(), "the agent closed the connection").next(NEXT)
     }
 
     fn silent(&self) -> Failure {
-        let why = format!("it gave no answer for {} s", GREETING_MAX.as_secs());
+        let why = format!("the agent did not reply within {} s", GREETING_MAX.as_secs());
         Failure::new(ExitCode::NoAgent, self.what(), why).next(NEXT)
     }
 }
 
-/// Whether a process numbers others as this one does: one that is seen here is in this pid namespace, or has a further number
-/// in one below it.
+/// Returns whether process `pid` is in this process's PID namespace. A visible process is either in this namespace or
+/// in a descendant one, where its `NSpid` line has more entries.
 fn shares_pids(pid: u32) -> bool {
     let numbers = |pid: &str| {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
@@ -147,29 +149,30 @@ fn shares_pids(pid: u32) -> bool {
     pid > 0 && numbers("self").is_some_and(|own| numbers(&pid.to_string()) == Some(own))
 }
 
-/// The failure for an answer that does not belong to its request: one of the ends has an error.
+/// Returns the failure for a response that does not match its request, which indicates a bug in the client or the
+/// agent.
 #[must_use]
 pub fn unexpected(response: &Response) -> Failure {
-    let what = "the agent answered something else than was asked";
+    let what = "the agent sent an unexpected reply";
     Failure::new(ExitCode::Failed, what, format!("{response:?}").chars().take(200).collect::<String>())
 }
 
 fn unreachable_agent(socket: &Path, error: &io::Error) -> Failure {
     let what = format!("no agent at {}", socket.display());
     let why = match error.kind() {
-        io::ErrorKind::NotFound => "there is no such socket".into(),
-        io::ErrorKind::ConnectionRefused => "it does not run any more".into(),
+        io::ErrorKind::NotFound => "the socket does not exist".into(),
+        io::ErrorKind::ConnectionRefused => "the agent is no longer running".into(),
         _ => error.to_string(),
     };
     Failure::new(ExitCode::NoAgent, what, why).next(NEXT)
 }
 
-const NEXT: &str = "start the agent (`homing agent`), or name its socket with --socket or HOMING_SOCKET";
+const NEXT: &str = "start the agent (`homing agent`), or specify its socket with --socket or HOMING_SOCKET";
 
-/// For how long it is tried again while the agent has enough to do.
+/// How long to keep retrying while the agent is overloaded.
 const BUSY_MAX: Duration = Duration::from_secs(10);
 
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
-/// An agent greets at once; one that does not is stopped or hangs.
+/// Timeout for the agent's greeting. An agent that does not send it immediately is stopped or hung.
 const GREETING_MAX: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! What is asked about submitted jobs.
+//! Requests and responses about submitted jobs.
 
 use cluster;
 use cluster::queue::{Bytes, Owner, Spec, TaskId};
@@ -6,66 +6,66 @@ use serde::{Deserialize, Serialize};
 
 use jobs::output::{Piece, Stream};
 
-/// A question or an order about jobs. A job is named by its number, by `JOB_INDEX` or by its name.
+/// A query or command about jobs. A job is identified by its number, by `JOB_INDEX` or by its name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobRequest {
-    /// Give me a name for a submission; answered by `Once`.
+    /// Requests an idempotency key for a submission. Reply: `SubmissionId`.
     Once,
-    /// Queue a job; answered by `Submitted`. Under the same name it is queued once, however often this is asked.
+    /// Queues a job. Reply: `Submitted`. Repeating the request with the same submission ID queues the job only once.
     Submit {
-        /// What `Once` gave.
+        /// The idempotency key from `SubmissionId`.
         once: cluster::Request,
-        /// What to run.
+        /// The job to run.
         job: Box<NewJob>,
     },
-    /// Jobs, or the tasks of one; answered by `Rows`.
+    /// Lists jobs, or the tasks of one job. Reply: `Rows`.
     List {
-        /// Only this one, task by task.
+        /// The job whose tasks to list, or `None` to list jobs.
         job: Option<String>,
-        /// Also those that are over.
+        /// Whether to include finished ones.
         all: bool,
     },
-    /// One job or task in one row; answered by `Row`.
+    /// Looks up a single job or task. Reply: `Row`.
     Find {
         /// The job or task, as the user names it.
         job: String,
     },
-    /// A piece of a task's output; answered by `Output`.
+    /// Reads a chunk of a task's output. Reply: `Output`.
     Output {
         /// The job or task, as the user names it.
         job: String,
-        /// Of this attempt; without one of the last that has begun.
+        /// Number of the attempt, or `None` for the last one that has started.
         attempt: Option<u32>,
-        /// Which output.
+        /// Standard output or standard error.
         stream: Stream,
-        /// From this byte on.
+        /// Byte offset at which to start reading.
         offset: u64,
     },
-    /// Send a signal to what runs of a job; answered by `Done`.
+    /// Sends a signal to the running tasks of a job. Reply: `Done`.
     Kill {
         /// The job or task, as the user names it.
         job: String,
-        /// As in signal(7).
+        /// Signal number, as in signal(7).
         signal: i32,
     },
-    /// Nothing more of it is to start; answered by `Done`.
+    /// Holds a job, so that no more of its tasks start. Reply: `Done`.
     Hold {
         /// The job, as the user names it.
         job: String,
     },
-    /// It may start again; answered by `Done`.
+    /// Releases a held job. Reply: `Done`.
     Resume {
         /// The job, as the user names it.
         job: String,
     },
-    /// It is not wanted any more; answered by `Done`.
+    /// Cancels a job or task. Reply: `Done`.
     Cancel {
         /// The job or task, as the user names it.
         job: String,
     },
-    /// A task of this node has begun or ended, as its parent tells; answered by `Done`.
+    /// Sent by a job parent when its task on this node has started or exited. Reply: `Done`.
     News {
-        /// The task that has news.
+        /// The task whose state has changed.
         task: TaskId,
     },
 }
@@ -73,114 +73,114 @@ pub enum JobRequest {
 /// A job as a user describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewJob {
-    /// Whatever stands here is replaced by what the kernel says of the client; so are the limits in `spec`.
+    /// Ignored: the agent replaces it, and the limits in `spec`, with what the kernel reports about the client.
     pub owner: Owner,
-    /// What to run.
+    /// The command to run and its settings.
     pub spec: Spec,
-    /// The user names no home.
+    /// Whether the user did not specify a home, so that the default applies.
     pub usual_home: bool,
     /// Memory that all processes of a task may use together.
     pub memory_limit_bytes: Option<u64>,
-    /// What must have succeeded before.
+    /// Jobs that must have succeeded before this one starts.
     pub after: Vec<String>,
-    /// What must be over before.
+    /// Jobs that must have finished, with any status, before this one starts.
     pub after_any: Vec<String>,
 }
 
-/// An answer about jobs.
+/// The response to a [`JobRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobResponse {
-    /// A name for a submission.
+    /// An idempotency key for a submission.
     Once(cluster::Request),
-    /// The job has this number.
+    /// The job was queued.
     Submitted {
-        /// Never used again.
+        /// The job's number, which is never reused.
         job: u64,
     },
-    /// Jobs or tasks.
+    /// A list of jobs or tasks.
     Rows {
-        /// Oldest first.
+        /// The rows, oldest first.
         rows: Vec<JobRow>,
-        /// How many more there are.
+        /// Number of further rows that were omitted.
         more: u32,
     },
     /// One job or task.
     Row(Box<JobRow>),
-    /// Output.
+    /// A chunk of a task's output.
     Output(Box<Output>),
-    /// Done.
+    /// The command succeeded.
     Done,
 }
 
-/// A piece of a task's output.
+/// A chunk of a task's output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Output {
-    /// The bytes.
+    /// The output bytes.
     pub piece: Piece,
-    /// Of which attempt.
+    /// Number of the attempt that wrote them.
     pub attempt: u32,
-    /// True if there will be no more of it.
+    /// Whether this attempt will produce no more output.
     pub over: bool,
-    /// True if another attempt follows.
+    /// Whether another attempt follows.
     pub again: bool,
-    /// The user's own file, where homing keeps nothing.
+    /// Path of the user's own output file, if one was given. In that case homing stores no output.
     pub file: Option<Bytes>,
-    /// What the disk did not take.
+    /// Number of output bytes that could not be written to disk.
     pub dropped_bytes: u64,
 }
 
-/// A job, or a task of it, as tables and `--json` show it.
+/// A job or one of its tasks, as shown in tables and by `--json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobRow {
-    /// `71`, or `71_3`.
+    /// Job or task ID, such as `71` or `71_3`.
     pub id: String,
-    /// Its name, if it has one.
+    /// The job's name, if it has one.
     pub name: Option<String>,
-    /// The command line; the program's name alone for others than owner and root.
+    /// The command line. Users other than the owner and root see only the program name.
     pub command: String,
-    /// Whose it is.
+    /// Name of the owner.
     pub user: String,
-    /// In one word.
+    /// The state, as a single word.
     pub state: String,
-    /// Its home node, if it is chosen.
+    /// The home node, once it has been chosen.
     pub home: Option<String>,
-    /// The node where most of its work is done, if it runs.
+    /// The node that does most of the work, while the job is running.
     pub at: Option<String>,
-    /// Its pid at home, if it runs.
+    /// The PID at home, while the job is running.
     pub pid: Option<u32>,
-    /// The array, as it was written.
+    /// The array specification, as the user wrote it.
     pub array: Option<String>,
-    /// Tasks that wait.
+    /// Number of waiting tasks.
     pub waiting: u32,
-    /// Tasks that start or run.
+    /// Number of starting or running tasks.
     pub running: u32,
-    /// Tasks that ended with status 0.
+    /// Number of tasks that exited with status 0.
     pub done: u32,
-    /// Tasks that ended otherwise.
+    /// Number of tasks that ended in any other way.
     pub failed: u32,
-    /// Greater goes first.
+    /// Priority; higher values start first.
     pub priority: u8,
     /// Cores that a task needs.
     pub cpus: u32,
     /// Memory that a task needs; 0 if that is not known.
     pub memory_bytes: u64,
-    /// Which attempt, from 0.
+    /// Number of the attempt, starting at 0.
     pub attempt: u32,
-    /// The exit status, once it is over.
+    /// The exit status, once the job has finished.
     pub code: Option<u8>,
-    /// Why it waits, or how it ended.
+    /// Why the job is waiting, or how it ended.
     pub note: String,
-    /// In milliseconds since 1970-01-01 UTC.
+    /// Submission time, in milliseconds since 1970-01-01 UTC.
     pub submitted_unix_ms: u64,
-    /// The same.
+    /// Start time, in milliseconds since 1970-01-01 UTC.
     pub started_unix_ms: Option<u64>,
-    /// The same.
+    /// End time, in milliseconds since 1970-01-01 UTC.
     pub ended_unix_ms: Option<u64>,
     /// Memory that all processes of a task may use together.
     pub memory_limit_bytes: Option<u64>,
-    /// Number of its processes.
+    /// Number of the job's processes.
     pub processes: u32,
-    /// The nodes where they are, the busiest first.
+    /// The nodes on which those processes run, busiest first.
     pub nodes: Vec<String>,
     /// CPU time of the tasks that have processes, across nodes.
     pub cpu_time_ms: Option<u64>,
@@ -188,5 +188,5 @@ pub struct JobRow {
     pub memory_used_bytes: Option<u64>,
 }
 
-/// Rows of one answer; they fit into a frame.
+/// Maximum number of rows per response, so that it fits in one frame.
 pub const ROWS_MAX: usize = 700;

@@ -1,73 +1,73 @@
-//! What an agent tells in answers that have more than a word.
+//! Structured reports that the agent returns to the command line.
 
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use tui::model::Talker;
 
-/// What gets through between this node and the others.
+/// The network connectivity between this node and the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Passages {
-    /// Where others are told that they reach this node's agent.
+    /// The address that this node's agent advertises to other nodes.
     pub told: SocketAddr,
-    /// A node that sees it at an address which this machine does not have, and that address.
+    /// A node that sees this one at an address that is not local, as behind NAT, and that address.
     pub seen_at: Option<(String, IpAddr)>,
-    /// The ports of this node's wardens.
+    /// The UDP port range of this node's wardens.
     pub ports: String,
-    /// By their names.
+    /// The reachability of each other node, by node name.
     pub nodes: Vec<(String, Passage)>,
 }
 
-/// What gets through to another node.
+/// How far another node is reachable from this one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Passage {
-    /// Everything.
+    /// Both its agent and its wardens' UDP ports are reachable.
     Open,
-    /// Its agent is reached, its wardens' ports are not.
+    /// Its agent is reachable, but its wardens' UDP ports are not.
     Shut,
-    /// Nothing, for this reason.
+    /// The node is unreachable or could not be probed, for this reason.
     Unreached(String),
-    /// Its agent is of a version that cannot be asked.
+    /// The node's agent is too old to support the probe.
     Unknown,
 }
 
-/// By which authority nodes know each other.
+/// The state of the cluster's CA, with which nodes authenticate each other.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityReport {
-    /// The digits that join tokens name them by, and when their certificates end, in seconds since 1970-01-01 UTC: one,
-    /// and two while another one takes over.
+    /// The fingerprint of each CA, as it appears in join tokens, and its expiry in seconds since 1970-01-01 UTC. There
+    /// is one CA, or two during a rotation.
     pub authorities: Vec<(String, u64)>,
-    /// Whether this node holds the key, and so makes join tokens and signs certificates.
+    /// Whether this node holds the CA key, and can therefore create join tokens and sign certificates.
     pub signs_here: bool,
-    /// How far another one is that takes over.
+    /// Progress of the CA rotation, if one is in progress.
     pub rotation: Option<RotationReport>,
 }
 
-/// How far an authority is that takes over.
+/// Progress of a CA rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotationReport {
-    /// Whether all nodes trust it already, and now get its certificates.
+    /// Whether all nodes already trust the new CA and are now getting certificates from it.
     pub shows: bool,
-    /// Nodes that have not taken the present step yet.
+    /// Nodes that have not completed the current step yet.
     pub waits_for: Vec<String>,
 }
 
-/// What a move would do.
+/// The result of a dry run: what a migration would do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// Where the process is.
+    /// The node where the process is.
     pub from: String,
-    /// Where it would go.
+    /// The destination node.
     pub to: String,
-    /// Its resident bytes; `None` for a way home, which is always open.
+    /// Resident memory of the process. `None` for a migration home, which is not checked.
     pub memory_bytes: Option<u64>,
-    /// Processes that would move together.
+    /// Number of processes that would migrate together.
     pub processes: Option<u32>,
-    /// Threads that would move together.
+    /// Number of threads that would migrate together.
     pub threads: Option<u32>,
 }
 
-/// Where a process can move, and what stands against it.
+/// Where a process can migrate, and what prevents it elsewhere.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WhyReport {
     /// The pid at home.
@@ -76,80 +76,80 @@ pub struct WhyReport {
     pub command: String,
     /// The home node.
     pub home: String,
-    /// Where the body is.
+    /// The node where the body currently runs.
     pub at: String,
-    /// What holds it wherever it would go; empty if nothing.
+    /// Obstacles that prevent migration to any node. Empty if there are none.
     pub holds: Vec<Reason>,
-    /// It stays where it is until somebody moves or unpins it.
+    /// Whether the process is pinned, so that it stays until it is unpinned or moved manually.
     pub pinned: bool,
-    /// Node by node.
+    /// The result for each candidate node.
     pub nodes: Vec<NodeAnswer>,
-    /// What it may do at home while it is away, if that is less than its user may.
+    /// Description of the confinement that applies while the process is away, if any.
     pub confined: Option<String>,
-    /// System calls that the body asked for and that homing refuses away from home, with their count.
+    /// System calls that the body made and that homing refuses away from home, each with its count.
     pub refused_calls: Vec<(String, u64)>,
 }
 
-/// Whether a node would take a process.
+/// Whether a node would accept a process.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeAnswer {
-    /// The node.
+    /// Name of the node.
     pub node: String,
-    /// Why not; empty if it would.
+    /// The reasons why the node would refuse. Empty if it would accept.
     pub reasons: Vec<Reason>,
-    /// What a move there would bring, if that is known.
+    /// Estimated benefit of migrating there, if known.
     pub gain: Option<Gain>,
 }
 
-/// What decides whether a process moves by itself.
+/// The estimate by which the load balancer decides whether to migrate a process.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Gain {
-    /// Seconds that a move would save to it and to others, less what it costs.
+    /// Seconds that a migration would save this and other processes, minus its cost.
     pub saves_s: f64,
-    /// Seconds that it must save.
+    /// Minimum saving, in seconds, for an automatic migration.
     pub needed_s: f64,
 }
 
-/// One thing that stands against a move.
+/// One obstacle to a migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason {
-    /// What it is.
+    /// Description of the obstacle.
     pub text: String,
-    /// What would change it, if anything.
+    /// How to remove the obstacle, if that is possible.
     pub fix: Option<String>,
 }
 
-/// How agreement is, as one node knows it.
+/// The Raft status, as one node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftReport {
-    /// At a server: its part.
+    /// This node's Raft state, if it is a Raft server.
     pub status: Option<cluster::raft::Status>,
-    /// What is agreed is known here up to this entry.
+    /// Index of the last log entry that this node has applied.
     pub applied: u64,
-    /// The servers' names by their numbers in the log.
+    /// Names of the Raft servers, by Raft ID.
     pub servers: std::collections::BTreeMap<u64, String>,
 }
 
 /// A join token without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenInfo {
-    /// Names it.
+    /// Public ID of the token.
     pub id: String,
-    /// When it stops to hold, in seconds since 1970-01-01 UTC.
+    /// Expiry time, in seconds since 1970-01-01 UTC.
     pub expires_unix_s: u64,
 }
 
 /// One pipe or connection between two programs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connection {
-    /// The writer of a pipe; otherwise either.
+    /// The writing end of a pipe, or either end of a socket connection.
     pub from: Talker,
-    /// The other one.
+    /// The other end.
     pub to: Talker,
-    /// `pipe`, `unix` or `tcp`.
+    /// The kind of connection: `pipe`, `unix` or `tcp`.
     pub by: String,
-    /// Of its ends, at their homes.
+    /// Inode numbers of the two ends, each at its home.
     pub inodes: [u64; 2],
-    /// So far, in both directions, if somebody counts them.
+    /// Bytes transferred so far in both directions, if they are counted.
     pub bytes: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! The command line's grammar.
+//! The command-line syntax.
 //!
 //! The doc comments of verbs and flags are the help text.
 
@@ -29,37 +29,37 @@ pub use cluster::{
 pub use nodes::{AgentArgs, DevArgs};
 pub use programs::{MoveArgs, PinArgs, PsArgs, RunArgs, TestloadArgs, WhyArgs};
 
-/// Moves running programs between machines; whoever talks to them notices nothing.
+/// Migrates running programs between machines, keeping their PIDs, files and connections
 #[derive(Debug, Parser)]
 #[command(name = "homing", version, propagate_version = true)]
 pub struct Cli {
-    /// What holds for every verb.
+    /// Options that apply to every verb.
     #[command(flatten)]
     pub common: Common,
-    /// What to do.
+    /// The verb to run.
     #[command(subcommand)]
     pub verb: Verb,
 }
 
-/// Flags of every verb.
+/// Options that apply to every verb.
 #[derive(Clone, Debug, Args)]
 pub struct Common {
-    /// The agent's socket [default: agent.sock in the run directory]
+    /// Path of the agent's socket [default: agent.sock in the run directory]
     #[arg(long, global = true, env = "HOMING_SOCKET", value_name = "PATH")]
     pub socket: Option<PathBuf>,
-    /// Where sockets and the wardens' logs are
+    /// Directory for sockets and warden logs
     #[arg(long, global = true, env = "HOMING_RUN_DIR", value_name = "DIR", default_value = config::RUN_DIR)]
     pub run_dir: PathBuf,
-    /// Where certificates, members, jobs and the cluster's log are
+    /// Directory for certificates, the member list, jobs and the Raft log
     #[arg(long, global = true, env = "HOMING_STATE_DIR", value_name = "DIR", default_value = config::STATE_DIR)]
     pub state_dir: PathBuf,
-    /// Give up waiting after this time, such as 500ms, 30s or 10m
+    /// Stop waiting after this time, such as 500ms, 30s or 10m
     #[arg(long, global = true, value_name = "TIME", value_parser = values::duration)]
     pub timeout: Option<Duration>,
-    /// Say less
+    /// Print fewer messages
     #[arg(short, long, global = true, conflicts_with = "verbose")]
     pub quiet: bool,
-    /// Say more
+    /// Print more messages
     #[arg(short, long, global = true)]
     pub verbose: bool,
     /// When to use colours
@@ -68,13 +68,13 @@ pub struct Common {
 }
 
 impl Common {
-    /// The node's directories.
+    /// Returns the node's state and run directories.
     #[must_use]
     pub fn dirs(&self) -> Dirs {
         Dirs { state: self.state_dir.clone(), run: self.run_dir.clone() }
     }
 
-    /// Where the agent answers.
+    /// Returns the path of the agent's socket.
     #[must_use]
     pub fn agent_socket(&self) -> PathBuf {
         self.socket.clone().unwrap_or_else(|| self.dirs().agent_socket())
@@ -84,164 +84,164 @@ impl Common {
 /// When to use colours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Color {
-    /// On a terminal that can, unless `NO_COLOR` is set.
+    /// Use colours if the terminal supports them and `NO_COLOR` is not set
     Auto,
-    /// Always.
+    /// Always use colours
     Always,
-    /// Never.
+    /// Never use colours
     Never,
 }
 
-/// What to do.
+/// The subcommands of `homing`.
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// Make a cluster of this machine alone and print the line that adds another
+    /// Create a cluster on this machine, and print the command that adds another machine
     Init(InitArgs),
     /// Add this machine to a cluster
     Join(JoinArgs),
-    /// Take this machine out of its cluster for good
+    /// Remove this machine from its cluster permanently
     Leave(LeaveArgs),
-    /// Serve this node until told to stop
+    /// Run this node's agent until SIGTERM or SIGINT
     Agent(AgentArgs),
-    /// Start a program that can move: same terminal, same PID, same exit code
+    /// Start a program that can migrate; it keeps the terminal, PID and exit code
     Run(RunArgs),
-    /// List the processes in homing's care
+    /// List managed processes
     Ps(PsArgs),
-    /// List the nodes
+    /// List the cluster's nodes
     Nodes(ReadArgs),
-    /// Move a running process to another node, or home
+    /// Migrate a running process to another node, or back home
     #[command(alias = "migrate")]
     Move(MoveArgs),
-    /// Leave a process where it is, whatever the load; one that you move by hand is left there too
+    /// Exclude a process from load balancing; `move` also pins the process
     #[command(alias = "stay")]
     Pin(PinArgs),
-    /// Let a process move by load again
+    /// Let the load balancer migrate a process again
     Unpin(PinArgs),
-    /// Have a node emptied: its guests go on elsewhere, and it takes nobody
+    /// Migrate all guest processes off a node, and accept no new ones there
     #[command(alias = "expel")]
     Drain(DrainArgs),
-    /// Use a node again
+    /// Let a drained node accept processes again
     Undrain {
-        /// Its name
+        /// Name of the node
         #[arg(value_parser = values::node)]
         node: String,
     },
-    /// Have this machine back: guests leave, and nobody comes for a minute
+    /// Evict all guest processes from this machine, and accept none for a minute
     Reclaim,
-    /// Let no guests come to this node; those who are there stay
+    /// Accept no new guest processes on this node; current ones stay
     Block,
-    /// Let guests come to this node again
+    /// Accept guest processes on this node again
     Unblock,
-    /// Bring home every process of this node that is away; they stay there
+    /// Migrate all of this node's processes back home, and pin them there
     Bring,
-    /// Print the node where a program would get on best now
+    /// Print the node where a new program would run fastest
     Best {
-        /// Memory that it needs, such as 512M or 2G
+        /// Memory that the program needs, such as 512M or 2G
         #[arg(long, value_name = "SIZE")]
         mem: Option<Memory>,
     },
-    /// Tell where a process can move, what that would bring, and what stands against it
+    /// Show where a process can migrate, the expected gain, and any obstacles
     Why(WhyArgs),
-    /// Queue a program, an array of tasks or a file of command lines; prints the job's number
+    /// Queue a program, an array of tasks or a file of commands, and print the job number
     Submit(Box<SubmitArgs>),
-    /// List submitted jobs, with what they wait for
+    /// List submitted jobs, and why they are waiting
     Jobs(JobsArgs),
-    /// Print what a job has written
+    /// Print a job's output
     Logs(LogsArgs),
-    /// Print what a job writes from now on, and pass Ctrl-C on to it
+    /// Follow a job's new output, and forward Ctrl-C to the job
     Attach(AttachArgs),
-    /// Wait until jobs are over; ends with the status of the first that failed
+    /// Wait for jobs to finish, and exit with the status of the first that failed
     Wait(WaitArgs),
-    /// Send a signal to what runs of a job, or with --pid to a process
+    /// Send a signal to a job's running tasks, or with --pid to a process
     Kill(KillArgs),
-    /// Let nothing more of a job start
+    /// Keep a job's waiting tasks from starting
     Hold(SomeJobs),
-    /// Let a held job start
+    /// Let a held job's tasks start again
     Resume(SomeJobs),
-    /// End jobs: what waits never starts, what runs is told to end
+    /// Cancel jobs: waiting tasks never start, and running ones are terminated
     Cancel(SomeJobs),
-    /// Check what this machine needs, each failing check with its fix
+    /// Check that this machine meets the requirements, and suggest fixes
     Doctor(ReadArgs),
-    /// Watch nodes, processes and flows in the terminal
+    /// Show a live dashboard of nodes, processes and traffic
     Top,
-    /// Tell which programs talk to each other, and whether across nodes
+    /// List pipes and connections between programs, and whether they cross nodes
     Flows(ReadArgs),
-    /// Make nodes on this machine, to try things out
+    /// Start a trial cluster on this one machine
     Dev(DevArgs),
-    /// Tell what happened, and why
+    /// Print the event log: what happened, and why
     Events(EventsArgs),
-    /// Be a load, to try out how programs move: compute, hold and change memory, read and write
+    /// Run a test workload that uses CPU, memory and file I/O, to try out migration
     Testload(TestloadArgs),
-    /// Use sockets that have the same path on every node: share, serve, call, queue
+    /// Use ports (Unix sockets with the same path on every node): share, serve, call, queue
     #[command(subcommand)]
     Port(PortVerb),
-    /// Make, list or revoke join tokens
+    /// Create, list or revoke join tokens
     #[command(subcommand)]
     Token(TokenVerb),
     /// Remove a node from the cluster
     #[command(subcommand)]
     Node(NodeVerb),
-    /// Show or replace the authority by which nodes know each other
+    /// Show or rotate the cluster's certificate authority (CA)
     #[command(subcommand)]
     Ca(CaVerb),
-    /// Tell how the servers agree
+    /// Show the status of Raft, which replicates the cluster's state
     #[command(subcommand)]
     Raft(RaftVerb),
-    /// Keep one family at one node; started by an agent
+    /// Run the warden of one family on this node; started by an agent
     #[command(hide = true)]
     Warden(WardenArgs),
-    /// Join programs to the ports of other nodes; started by an agent
+    /// Connect programs to the ports of other nodes; started by an agent
     #[command(hide = true, name = RELAY_VERB)]
     Relay {
-        /// As JSON
+        /// The relay's settings, as JSON
         settings: String,
     },
-    /// Connect and listen as one user; started by the relay
+    /// Connect and listen on behalf of one user; started by the relay
     #[command(hide = true, name = WORKER_VERB)]
     PortWorker,
-    /// Try whether programs can leave this machine and come to it; started by an agent
+    /// Test whether programs can migrate from and to this machine; started by an agent
     #[command(hide = true, name = TRIAL_VERB)]
     Trial,
     /// Hold the control group for guests; started by homing-guests.service
     #[command(hide = true)]
     GuestCgroup,
-    /// Time out the calls of a program that has come home; started by a warden
+    /// Enforce the timeouts of calls that were pending when a program came home; started by a warden
     #[command(hide = true, name = migration::back::timeouts::VERB)]
     EndWaits {
-        /// One for each thread
+        /// The pending timed calls, one per thread
         waits: Vec<migration::back::timeouts::TimedWait>,
     },
-    /// Watch over one attempt of a job; started by an agent
+    /// Supervise one attempt of a job; started by an agent
     #[command(hide = true, name = PARENT_VERB)]
     JobParent {
-        /// Its record
+        /// Path of the attempt's record
         record: PathBuf,
     },
-    /// Become the program of a job; started by its parent
+    /// Execute the program of a job; started by the job parent
     #[command(hide = true, name = PROGRAM_VERB)]
     JobProgram {
-        /// Its record
+        /// Path of the attempt's record
         record: PathBuf,
     },
-    /// Hold the nodes of `dev`; started by it
+    /// Supervise the nodes of `homing dev`; started by that command
     #[command(hide = true, name = DEV_KEEPER_VERB)]
     DevKeeper {
-        /// How many
+        /// Number of nodes
         #[arg(long)]
         nodes: u8,
-        /// Whether programs move between them by load
+        /// Enable load balancing between the nodes
         #[arg(long)]
         balance: bool,
     },
-    /// Be the first process of a node of this machine
+    /// Run as PID 1 of a node on this machine
     #[command(hide = true, name = NODE_INIT_VERB)]
     NodeInit {
-        /// The node, as JSON
+        /// The node's specification, as JSON
         spec: String,
     },
 }
 
-/// A verb that only reads.
+/// Options of a read-only verb.
 #[derive(Debug, Args)]
 pub struct ReadArgs {
     /// Print JSON
@@ -249,24 +249,24 @@ pub struct ReadArgs {
     pub json: bool,
 }
 
-/// `homing drain`.
+/// Arguments of `homing drain`.
 #[derive(Debug, Args)]
 pub struct DrainArgs {
-    /// The node's name
+    /// Name of the node
     #[arg(value_parser = values::node)]
     pub node: String,
-    /// Do not wait until it is empty
+    /// Do not wait until the node has no guest processes
     #[arg(long)]
     pub no_wait: bool,
 }
 
-/// `homing events`.
+/// Arguments of `homing events`.
 #[derive(Debug, Args)]
 pub struct EventsArgs {
-    /// Go on printing what happens
+    /// Keep printing new events as they happen
     #[arg(short, long)]
     pub follow: bool,
-    /// Print JSON, one object a line
+    /// Print JSON, one object per line
     #[arg(long)]
     pub json: bool,
 }

@@ -1,4 +1,4 @@
-//! `ca`: by which authority nodes know each other, and how another one takes over.
+//! `homing ca`: shows and rotates the cluster's certificate authority.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ pub(super) async fn rotate(common: &Common, args: &RotateArgs) -> Result<(), Fai
     match connect(common).await?.ask(&Request::Rotate, |_, _| {}).await? {
         Response::Agreed => talk(
             common,
-            "another authority takes over; unused join tokens end as soon as every node trusts it",
+            "CA rotation started; unused join tokens become invalid as soon as every node trusts the \
+             new CA",
         ),
         other => return Err(unexpected(&other)),
     }
@@ -35,7 +36,7 @@ pub(super) async fn rotate(common: &Common, args: &RotateArgs) -> Result<(), Fai
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
-    talk(common, "done: every node has a certificate of the new authority, and forgets the former one");
+    talk(common, "done: every node has a certificate from the new CA and no longer trusts the old one");
     Ok(())
 }
 
@@ -51,24 +52,24 @@ fn text(report: &AuthorityReport) -> String {
     let mut text = String::new();
     for (pin, ends_unix_s) in &report.authorities {
         let left = Duration::from_secs(ends_unix_s.saturating_sub(now));
-        text.push_str(&format!("authority {pin}, for another {}\n", table::duration(left)));
+        text.push_str(&format!("CA {pin}, valid for another {}\n", table::duration(left)));
     }
     text.push_str(match report.signs_here {
-        true => "its key is here: this node makes join tokens and signs certificates\n",
-        false => "its key is at another node\n",
+        true => "its key is here: this node creates join tokens and signs certificates\n",
+        false => "its key is on another node\n",
     });
     if let Some(rotation) = &report.rotation {
-        text.push_str(&format!("another one takes over: {}\n", progress(rotation)));
+        text.push_str(&format!("rotation in progress: {}\n", progress(rotation)));
     }
     text
 }
 
 fn progress(rotation: &RotationReport) -> String {
-    let step = if rotation.shows { "to show its certificate" } else { "to trust it" };
+    let step = if rotation.shows { "to present a certificate from the new CA" } else { "to trust the new CA" };
     match rotation.waits_for.as_slice() {
-        [] => "the cluster agrees on the next step".into(),
+        [] => "committing the next step of the rotation".into(),
         names => format!(
-            "waits for {} {step}; a node that is lost for good: homing node revoke NAME",
+            "waiting for {} {step}; if a node is permanently lost, run: homing node revoke NAME",
             names.join(", ")
         ),
     }
@@ -86,8 +87,8 @@ mod tests {
         let rotation = RotationReport { shows: true, waits_for: vec!["bravo".into(), "charlie".into()] };
         let mut report = AuthorityReport { authorities, signs_here: true, rotation: Some(rotation) };
         let told = text(&report);
-        assert!(told.starts_with("authority 5f3c, for another 0"), "{told}");
-        assert!(told.contains("waits for bravo, charlie to show its certificate"), "{told}");
+        assert!(told.starts_with("CA 5f3c, valid for another 0"), "{told}");
+        assert!(told.contains("waiting for bravo, charlie to present a certificate from the new CA"), "{told}");
         report.rotation = None;
         assert_eq!(text(&report).lines().count(), 3);
     }

@@ -1,4 +1,4 @@
-//! `init`, `join` and `token`.
+//! The verbs `init`, `join`, `leave`, `token`, `node` and `raft`.
 
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
@@ -23,7 +23,7 @@ use crate::members::Members;
 use machine::proc::unix_ms;
 
 pub(super) fn init(common: &Common, args: InitArgs) -> Result<(), Failure> {
-    let what = "cannot make a cluster";
+    let what = "cannot create a cluster";
     require_new(common, what)?;
     let name = own_name(args.name, what)?;
     let reach = Reach::choose(args.listen, args.announce, None).map_err(|error| unreachable(what, &error))?;
@@ -41,17 +41,17 @@ pub(super) fn init(common: &Common, args: InitArgs) -> Result<(), Failure> {
     let tokens = tokens.records().map(|record| Token { record: record.clone(), role: Role::Node }).collect();
     let state = State::founded(vec![(identity.id(), me)], tokens);
     member::found(&dirs.cluster_log(), identity.id(), &state).map_err(|error| failed(what, &error))?;
-    // Last, since this file makes the machine a node.
+    // Write this file last, since it marks the machine as a node.
     let node = reach.node(args.cluster, name, true);
     write_json(&dirs.node_file(), &node).map_err(|error| failed(what, &error))?;
 
-    talk(common, &format!("cluster {} made; this node: {} ({told})", node.cluster, node.name));
+    talk(common, &format!("created cluster {}; this node: {} ({told})", node.cluster, node.name));
     reach.others(told).into_iter().for_each(|line| talk(common, &line));
     talk(common, &doctor::summary(&examine(&doctor::place(common)?)));
-    talk(common, "start its agent:");
+    talk(common, "start this node's agent:");
     talk(common, "  homing agent");
     let ttl = table::duration(args.ttl);
-    talk(common, &format!("add a machine (one use, {ttl}); run there:"));
+    talk(common, &format!("to add a machine, run this on it (single use, valid for {ttl}):"));
     print(&join_line(&told.to_string(), &token.to_string()))
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn join(common: &Common, args: JoinArgs) -> Result<(), Failure>
     require_new(common, &what)?;
     let token = token::read(args.token, args.token_file.as_deref(), &what)?;
     let token: JoinToken = token.parse().map_err(|error| failed(&what, &error).next(TOKEN_NEXT))?;
-    // Whatever can be wrong here is found before the token is used up.
+    // Do all local checks before the single-use token is spent.
     let name = own_name(args.name, &what)?;
     let places = args.addr.resolve().map_err(|error| unreachable(&what, &error))?;
     let towards = places.first().map(SocketAddr::ip);
@@ -75,7 +75,7 @@ pub(super) async fn join(common: &Common, args: JoinArgs) -> Result<(), Failure>
     let told = reach.told();
     joined.identity.save(&dirs.identity()).map_err(|error| failed(&what, &error))?;
     let mut members = Members::default();
-    // The one that has answered tells itself first.
+    // The node that replied lists itself first.
     let host = welcome.members.first().map(|member| member.id);
     let nodes = 1 + welcome.members.into_iter().filter(|member| members.learn(member.clone())).count();
     host.into_iter().for_each(|id| members.may_be_at(id, place));
@@ -88,7 +88,7 @@ pub(super) async fn join(common: &Common, args: JoinArgs) -> Result<(), Failure>
 
     talk(common, &format!("joined {} as {} ({told}); {nodes} nodes", node.cluster, node.name));
     reach.others(told).into_iter().for_each(|line| talk(common, &line));
-    talk(common, "start its agent:");
+    talk(common, "start this node's agent:");
     talk(common, "  homing agent");
     Ok(())
 }
@@ -100,18 +100,18 @@ pub(super) async fn leave(common: &Common, force: bool) -> Result<(), Failure> {
     };
     if force {
         if connect(common).await.is_ok() {
-            return Err(Failure::new(ExitCode::Refused, what, "its agent runs").next("stop it first"));
+            return Err(Failure::new(ExitCode::Refused, what, "its agent is still running").next("stop the agent first"));
         }
         common.dirs().forget_node().map_err(|error| failed(what, &error))?;
-        let next = format!("if the others still know it, there: homing node revoke {}", node.name);
-        talk(common, &format!("this machine has forgotten {}; {next}", node.cluster));
+        let next = format!("if other nodes still list this one, run on one of them: homing node revoke {}", node.name);
+        talk(common, &format!("this machine has deleted its membership in {}; {next}", node.cluster));
         return Ok(());
     }
     match connect(common).await?.ask(&Request::Leave, |_, _| {}).await? {
         Response::Revoked => {}
         other => return Err(unexpected(&other)),
     }
-    talk(common, &format!("{} has left {}; it can join again under a new token", node.name, node.cluster));
+    talk(common, &format!("{} has left {}; it can join again with a new token", node.name, node.cluster));
     Ok(())
 }
 
@@ -122,7 +122,7 @@ pub(super) async fn token(common: &Common, verb: TokenVerb) -> Result<(), Failur
             let request = Request::TokenCreate { ttl, server: role == TokenRole::Server };
             match client.ask(&request, |_, _| {}).await? {
                 Response::Token { token, addr } => {
-                    talk(common, &format!("one use, {}; run on the new machine:", table::duration(ttl)));
+                    talk(common, &format!("run this on the new machine (single use, valid for {}):", table::duration(ttl)));
                     print(&join_line(&addr, &token))
                 }
                 other => Err(unexpected(&other)),
@@ -163,12 +163,12 @@ fn raft_table(report: &RaftReport, colourful: bool) -> table::Rendered {
         let servers = report.servers.values().cloned().collect::<Vec<_>>().join(", ");
         let applied = report.applied;
         let heading =
-            format!("this node is no server; the servers are {servers}; agreed up to entry {applied}");
+            format!("this node is not a Raft server; the servers are {servers}; committed up to entry {applied}");
         return table::Rendered::default().below(&heading);
     };
     let name = |id: &u64| report.servers.get(id).cloned().unwrap_or_else(|| format!("{id:016x}"));
     let leader = if status.leader == 0 { "nobody".into() } else { name(&status.leader) };
-    let heading = format!("term {}, led by {leader}, agreed up to entry {}", status.term, status.commit);
+    let heading = format!("term {}, led by {leader}, committed up to entry {}", status.term, status.commit);
     let mut table = Table::new(RAFT_COLUMNS);
     for id in status.conf.voters.iter().chain(&status.conf.learners) {
         let votes = if status.conf.voters.contains(id) { "votes" } else { "follows" };
@@ -182,28 +182,28 @@ fn raft_table(report: &RaftReport, colourful: bool) -> table::Rendered {
 fn require_new(common: &Common, what: &str) -> Result<(), Failure> {
     let dirs = common.dirs();
     let Some(node) = node_file(common)? else {
-        // Somebody's authority or log is not to be lost by a word.
+        // Never overwrite an existing CA key or Raft log without an explicit deletion.
         if let Some(left) = [dirs.authority(), dirs.cluster_log()].into_iter().find(|path| path.exists()) {
             let why =
-                format!("{} is there, of another cluster or of one that was not finished", left.display());
+                format!("{} exists, left by another cluster or by an unfinished `homing init`", left.display());
             let next = format!("if it is not needed any more: rm -r {}", dirs.state.display());
             return Err(Failure::new(ExitCode::Failed, what, why).next(next));
         }
         return dirs.forget_node().map_err(|error| failed(what, &error));
     };
-    let why = format!("this machine is {} of {} already", node.name, node.cluster);
-    let next = format!("use it, or remove {} to begin anew", common.dirs().state.display());
+    let why = format!("this machine is already node {} of cluster {}", node.name, node.cluster);
+    let next = format!("use that cluster, or remove {} to start over", common.dirs().state.display());
     Err(Failure::new(ExitCode::Failed, what, why).next(next))
 }
 
 fn own_name(given: Option<String>, what: &str) -> Result<String, Failure> {
     given
         .map_or_else(default_node_name, Ok)
-        .map_err(|why| Failure::new(ExitCode::Failed, what, why).next("give another one with --name"))
+        .map_err(|why| Failure::new(ExitCode::Failed, what, why).next("choose another name with --name"))
 }
 
-/// A host name may stand for several addresses, of which not all need to lead there.
-/// Also returns where somebody has answered.
+/// Tries to join at each address in turn, since not all addresses of a host name may be reachable. Also returns the
+/// address that replied.
 async fn join_one_of(
     places: &[SocketAddr],
     token: &JoinToken,
@@ -235,26 +235,27 @@ fn refused(what: &str, error: &JoinError) -> Failure {
         JoinError::Endpoint(
             EndpointError::WrongPeer { why: Distrust::Expired, .. }
             | EndpointError::Refused { why: Distrust::Expired, .. },
-        ) => (ExitCode::NotAllowed, "set the clocks of both machines"),
+        ) => (ExitCode::NotAllowed, "synchronize the clocks of both machines"),
         JoinError::Endpoint(EndpointError::Busy { .. }) => {
-            (ExitCode::NoAgent, "use the address that was printed with the token; or wait a minute")
+            (ExitCode::NoAgent, "use the address that was printed with the token, or wait a minute")
         }
         JoinError::Endpoint(EndpointError::WrongPeer { .. }) => {
-            (ExitCode::NotAllowed, "the token is of another cluster; check the address and the token")
+            (ExitCode::NotAllowed, "the token belongs to another cluster; check the address and the token")
         }
         JoinError::Endpoint(_) | JoinError::Silent | JoinError::Frame(_) => {
-            (ExitCode::NoAgent, "see there whether `homing agent` runs and whether UDP gets through")
+            (ExitCode::NoAgent, "check that `homing agent` is running on that node and that UDP gets through")
         }
         JoinError::Refused(JoinRefusal::Token(_)) => (ExitCode::NotAllowed, TOKEN_NEXT),
         JoinError::Refused(JoinRefusal::NoQuorum(_)) => {
-            (ExitCode::NoAgent, "the token is still good; see there: homing raft status")
+            (ExitCode::NoAgent, "the token is still valid; on that node, check: homing raft status")
         }
         JoinError::Refused(JoinRefusal::NameTaken(_)) => (
             ExitCode::Failed,
-            "give another one with --name; if that was this machine, there: homing node revoke NAME",
+            "choose another name with --name; if this machine had that name before, run on a cluster \
+             node: homing node revoke NAME",
         ),
         JoinError::Refused(JoinRefusal::Signing(_)) | JoinError::Identity(_) => {
-            (ExitCode::Failed, "see the agent's messages there")
+            (ExitCode::Failed, "check the agent's log on that node")
         }
     };
     Failure::from_error(code, what, error).next(next)
@@ -279,4 +280,4 @@ const TOKEN_COLUMNS: &[Column] = &[("TOKEN", Align::Left), ("HOLDS FOR", Align::
 const RAFT_COLUMNS: &[Column] =
     &[("SERVER", Align::Left), ("PART", Align::Left), ("HEARD", Align::Left), ("ENTRY", Align::Right)];
 
-pub(super) const TOKEN_NEXT: &str = "make a new one there: homing token create";
+pub(super) const TOKEN_NEXT: &str = "create a new token on a cluster node: homing token create";

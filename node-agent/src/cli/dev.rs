@@ -1,4 +1,4 @@
-//! `homing dev`: asks the keeper for nodes, shows what happens there, and has them ended.
+//! `homing dev`: has the keeper process start nodes, shows their events, and shuts them down.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -23,29 +23,29 @@ use crate::dev::places::{Places, node_name};
 
 pub(super) fn dev(common: &Common, args: &DevArgs) -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
-        let why = "it makes namespaces and network interfaces, which only root may";
-        let failure = Failure::new(ExitCode::NotAllowed, "cannot make nodes on this machine", why);
+        let why = "creating namespaces and network interfaces requires root";
+        let failure = Failure::new(ExitCode::NotAllowed, "cannot create nodes on this machine", why);
         return Err(failure.next("sudo homing dev"));
     }
     if args.demo && args.nodes < 2 {
-        let why = "with one node there is nowhere to go";
-        return Err(Failure::new(ExitCode::Usage, "cannot show a move", why).next("--nodes 2 or more"));
+        let why = "a single node has no destination to migrate to";
+        return Err(Failure::new(ExitCode::Usage, "cannot run the demo", why).next("use --nodes 2 or more"));
     }
     let program = std::env::current_exe()
         .map_err(|error| Failure::new(ExitCode::Failed, "cannot find the homing program", error))?;
-    // It can be told only as long as there is one thread.
+    // The local UTC offset can be read only while the process is single-threaded.
     let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
     let show = Show { common: common.clone(), args: args.clone(), places: places(common), program, offset };
     block_on(show.run())?
 }
 
-/// Where the nodes of this command line are.
+/// Returns the paths of the dev cluster that these options select.
 pub(super) fn places(common: &Common) -> Places {
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     Places::new(&absolute(&common.run_dir), &absolute(&common.agent_socket()))
 }
 
-/// One `homing dev`.
+/// One invocation of `homing dev`.
 struct Show {
     common: Common,
     args: DevArgs,
@@ -61,7 +61,7 @@ impl Show {
         let asked = Instant::now();
         let balance = self.args.balance || self.args.demo;
         let mut hold = Hold::start(&self.program, &self.places, self.args.nodes, balance)?;
-        let what = "cannot make nodes on this machine";
+        let what = "cannot create nodes on this machine";
         match hold.hear().await {
             Some(FromKeeper::Ready) => print(&self.introduction(asked.elapsed()))?,
             Some(FromKeeper::Failed(failure)) => return Err(failure),
@@ -78,36 +78,38 @@ impl Show {
         let worked = tokio::select! {
             worked = self.work(&stop) => worked,
             () = listen(&mut hold, |sentence| match self.has_dashboard() {
-                // The screen belongs to the dashboard; they are printed when that is gone.
+                // The dashboard owns the screen, so print these messages after it has closed.
                 true => said.push(sentence),
                 false => self.say(&sentence),
-            }) => return Err(gone("the nodes are gone")),
+            }) => return Err(gone("the dev nodes have stopped unexpectedly")),
         };
         said.iter().for_each(|sentence| self.say(sentence));
         let stopped = hold.stop(|sentence| self.say(sentence)).await;
-        // It comes last, when the dashboard has restored the screen.
+        // Print the summary last, after the dashboard has restored the screen.
         if let Some(summary) = worked? {
             self.print_summary(&summary);
         }
         stopped
     }
 
-    /// Ends what a `homing dev` that was killed has left, and refuses to disturb a node that is none of `dev`.
+    /// Cleans up after a `homing dev` that was killed. Fails if an agent that `homing dev` did not start is using the
+    /// socket.
     async fn clear(&self) -> Result<(), Failure> {
         if let Some(hold) = Hold::take_over(&self.places).await? {
-            self.say("a former `homing dev` was killed; its processes are brought home, its nodes ended");
+            self.say("a previous `homing dev` was killed; bringing its processes home and stopping its nodes");
             return hold.stop(|sentence| self.say(sentence)).await;
         }
         if !self.places.root().exists() && Client::connect(self.places.socket()).await.is_ok() {
-            let what = "cannot make nodes on this machine";
-            let why = format!("an agent serves it already, at {}", self.places.socket().display());
-            let next = "use that cluster, stop its agent, or give --run-dir another directory";
+            let what = "cannot create nodes on this machine";
+            let why = format!("an agent is already running at {}", self.places.socket().display());
+            let next = "use that cluster, stop its agent, or choose another directory with --run-dir";
             return Err(Failure::new(ExitCode::Failed, what, why).next(next));
         }
         Ok(())
     }
 
-    /// Shows what was asked for, until the user or a signal ends it. Returns the outcome of the demo, if there was one.
+    /// Runs the demo, dashboard or event log until the user or a signal stops it. Returns the outcome of the demo, if
+    /// there was one.
     async fn work(&self, stop: &watch::Sender<bool>) -> Result<Option<Summary>, Failure> {
         let demo = async {
             if !self.args.demo {
@@ -136,7 +138,7 @@ impl Show {
         let (common, offset, mut stopped) = (self.common.clone(), self.offset, stop.subscribe());
         let shown = tokio::task::spawn_blocking(move || {
             top::show(&common, offset, async move {
-                // A sender that is gone wants nothing any more.
+                // A dropped sender also means stop.
                 let _ = stopped.wait_for(|&stop| stop).await;
             })
         });
@@ -158,8 +160,8 @@ impl Show {
 
     fn print_summary(&self, summary: &Summary) {
         let Summary { output, primes, below, results, moves } = summary;
-        self.say("the workers have ended with this output:");
-        // As in `say`, a closed standard output is no failure of the demo.
+        self.say("the workers have finished with this output:");
+        // As in `log`, a closed standard output does not make the demo fail.
         let _ = print(&format!("{}\n", output.join("\n")));
         self.say(&format!(
             "{primes} primes below {below}, as a sieve confirms; {results} results came by pipe and by TCP, across {}",
@@ -167,12 +169,12 @@ impl Show {
         ));
     }
 
-    /// Prints what the agent of n1 notes.
+    /// Prints the events of n1's agent as they arrive.
     async fn events(&self, stop: &watch::Sender<bool>) -> Result<(), Failure> {
         let mut stopped = stop.subscribe();
         let mut after = 0;
         loop {
-            // An agent that was killed is no reason to end: the keeper tells of it, and moved programs go on.
+            // Keep going if the agent was killed: the keeper reports that, and migrated programs continue to run.
             if let Ok(mut client) = Client::connect(self.places.socket()).await {
                 match client.ask(&Request::Events { after }, |_, _| {}).await {
                     Ok(Response::Events { events, next }) => {
@@ -200,18 +202,18 @@ impl Show {
             false => format!(" --socket {}", self.places.socket().display()),
         };
         format!(
-            "{} nodes ready in {:.2} s: {names}; from another terminal:\n  \
-             {homing}{socket} run -- CMD     start a program, or find one that runs: ps --all\n  \
-             {homing}{socket} move PID n2    let it go on at n2; `home` brings it back\n  \
-             {homing}{socket} top            watch\n\
-             Ctrl-C brings every process home and ends the nodes\n",
+            "{} nodes ready in {:.2} s: {names}; from another terminal:\n\x20 {homing}{socket} run -- \
+             CMD     start a program, or find a running one with: ps --all\n\x20 {homing}{socket} \
+             move PID n2    migrate the program to n2; `home` brings it back\n\x20 {homing}{socket} \
+             top            show the dashboard\nCtrl-C brings every process home and stops the \
+             nodes\n",
             self.args.nodes,
             took.as_secs_f32(),
         )
     }
 
     fn say(&self, sentence: &str) {
-        // With standard output gone there is nobody to tell, and still everything to end.
+        // Ignore a closed standard output: the nodes must still be shut down.
         let _ = print(&format!("{}  {sentence}\n", table::clock(OffsetDateTime::now_utc(), self.offset)));
     }
 }
@@ -224,7 +226,7 @@ async fn listen(hold: &mut Hold, mut say: impl FnMut(String)) {
     }
 }
 
-/// Becomes true on SIGINT, SIGTERM or SIGHUP.
+/// Returns a flag that becomes true on SIGINT, SIGTERM or SIGHUP.
 pub(super) fn stop_on_signals() -> Result<watch::Sender<bool>, Failure> {
     let (stop, _) = watch::channel(false);
     for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {

@@ -1,4 +1,4 @@
-//! Prints what `homing doctor` finds.
+//! Prints the results of `homing doctor`.
 
 use std::time::Duration;
 
@@ -38,11 +38,12 @@ pub(super) fn doctor(common: &Common, json: bool) -> Result<(), Failure> {
     if failing.is_empty() {
         return Ok(());
     }
-    let what = "programs cannot move from or to this machine".into();
+    let what = "programs cannot migrate from or to this machine".into();
     Err(Failure { code: ExitCode::Failed, what, why: failing, next: None })
 }
 
-/// What the agent finds out about the ways to the other nodes; nothing if it is of another version.
+/// Asks the agent to probe the connectivity to the other nodes. Returns `None` if it does not reply, as with another
+/// version.
 fn ask_for_passages(common: &Common) -> Result<Option<Passages>, Failure> {
     let socket = common.agent_socket();
     block_on(async {
@@ -55,7 +56,7 @@ fn ask_for_passages(common: &Common) -> Result<Option<Passages>, Failure> {
     })
 }
 
-/// `19 ok, 1 note`.
+/// Returns a summary such as `checks: 19 ok, 1 to note`.
 pub(super) fn summary(checks: &[Check]) -> String {
     let count = |state: State| checks.iter().filter(|check| check.state == state).count();
     let parts = [(State::Ok, "ok"), (State::Note, "to note"), (State::Fail, "failing")];
@@ -64,10 +65,10 @@ pub(super) fn summary(checks: &[Check]) -> String {
     format!("checks: {}", parts.join(", "))
 }
 
-/// Where this machine's node is, or would be with the defaults.
+/// Returns the directories and addresses of this machine's node, or the defaults if it is not a node yet.
 pub(super) fn place(common: &Common) -> Result<Installation, Failure> {
     let node = match node_file(common) {
-        // Only root can read it, and the checks say so.
+        // Only root can read the node file, and the checks report that.
         Err(_) if !rustix::process::geteuid().is_root() => None,
         node => node?,
     };
@@ -77,7 +78,7 @@ pub(super) fn place(common: &Common) -> Result<Installation, Failure> {
         dirs: common.dirs(),
         ip: node.as_ref().map(|node| node.listen.ip()),
         agent_port: node.as_ref().map_or(AGENT_PORT, |node| node.listen.port()),
-        ports: WARDEN_PORTS.parse().expect("the default is a range"),
+        ports: WARDEN_PORTS.parse().expect("the default UDP port range is valid"),
         agent_runs,
     })
 }
@@ -87,7 +88,7 @@ fn reason(check: &Check) -> String {
     format!("{}: {}; fix: {fix}", check.name, check.detail)
 }
 
-/// An agent that does not know the question says nothing.
+/// Timeout for the connectivity probe. An agent that lacks this request never replies.
 const PASSAGES_MAX: Duration = Duration::from_secs(10);
 
 const COLUMNS: &[Column] = &[("CHECK", Align::Left), ("STATE", Align::Left), ("SEEN", Align::Left)];

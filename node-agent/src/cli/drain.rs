@@ -1,4 +1,4 @@
-//! `drain`, `undrain`, `block`, `unblock`, `reclaim`, `bring` and `best`.
+//! The verbs `drain`, `undrain`, `block`, `unblock`, `reclaim`, `bring` and `best`.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::api::{MoveRequest, Request, Response, Target};
 
 pub(super) async fn drain(common: &Common, args: &DrainArgs) -> Result<(), Failure> {
     ask(common, &args.node, true).await?;
-    talk(common, &format!("{} takes nobody any more, and whoever is there leaves", args.node));
+    talk(common, &format!("{} is draining: it accepts no new guest processes, and the current ones are leaving", args.node));
     if args.no_wait {
         return Ok(());
     }
@@ -21,16 +21,16 @@ pub(super) async fn drain(common: &Common, args: &DrainArgs) -> Result<(), Failu
     loop {
         let view = show::view(&mut connect(common).await?, false).await?;
         let Some(node) = view.nodes.iter().find(|one| one.name == args.node) else {
-            let what = format!("cannot tell whether {} is empty", args.node);
-            return Err(Failure::new(ExitCode::NotFound, what, "it has left the cluster"));
+            let what = format!("cannot determine whether {} is empty", args.node);
+            return Err(Failure::new(ExitCode::NotFound, what, "the node has left the cluster"));
         };
         let is_drained = (node.state == NodeState::Ok).then_some(node.closed == Some(Closed::Drained));
-        // One that is not heard says nothing; then the homes' word counts alone.
+        // A node that is not reporting cannot confirm the drain, so rely on the reports of the homes alone.
         let knows = is_drained.unwrap_or(node.state != NodeState::Suspect);
         was_drained |= is_drained == Some(true);
         if was_drained && is_drained == Some(false) {
             let what = format!("{} is not empty yet", args.node);
-            return Err(Failure::new(ExitCode::Failed, what, "somebody has ended the drain"));
+            return Err(Failure::new(ExitCode::Failed, what, "the drain was cancelled by `homing undrain`"));
         }
         empty_since =
             (knows && guests(&view, &args.node) == 0).then(|| empty_since.unwrap_or_else(Instant::now));
@@ -44,13 +44,13 @@ pub(super) async fn drain(common: &Common, args: &DrainArgs) -> Result<(), Failu
 
 pub(super) async fn undrain(common: &Common, node: &str) -> Result<(), Failure> {
     ask(common, node, false).await?;
-    talk(common, &format!("{node} takes programs again"));
+    talk(common, &format!("{node} accepts programs again"));
     Ok(())
 }
 
 pub(super) async fn reclaim(common: &Common) -> Result<(), Failure> {
     match connect(common).await?.ask(&Request::Reclaim, |_, _| {}).await? {
-        Response::Agreed => talk(common, "the guests leave, and have next to no processor time until then"),
+        Response::Agreed => talk(common, "evicting the guest processes; they get almost no CPU time until they have left"),
         other => return Err(unexpected(&other)),
     }
     Ok(())
@@ -58,8 +58,8 @@ pub(super) async fn reclaim(common: &Common) -> Result<(), Failure> {
 
 pub(super) async fn block(common: &Common, blocks: bool) -> Result<(), Failure> {
     match connect(common).await?.ask(&Request::Block { blocks }, |_, _| {}).await? {
-        Response::Agreed if blocks => talk(common, "no guests come here any more; those who are here stay"),
-        Response::Agreed => talk(common, "guests may come again"),
+        Response::Agreed if blocks => talk(common, "this node accepts no new guest processes; the current ones stay"),
+        Response::Agreed => talk(common, "this node accepts guest processes again"),
         other => return Err(unexpected(&other)),
     }
     Ok(())
@@ -70,7 +70,7 @@ pub(super) async fn best(common: &Common, memory_bytes: Option<u64>) -> Result<(
         Response::Best { nodes } => match nodes.first() {
             Some(node) => print(&format!("{node}\n")),
             None => {
-                let failure = Failure::new(ExitCode::Refused, "no node is best", "none has room for it");
+                let failure = Failure::new(ExitCode::Refused, "cannot recommend a node", "no node has capacity for the program");
                 Err(failure.next("homing nodes"))
             }
         },
@@ -78,7 +78,7 @@ pub(super) async fn best(common: &Common, memory_bytes: Option<u64>) -> Result<(
     }
 }
 
-/// Asks for one after the other, and says in the end what could not come.
+/// Migrates this node's processes home one at a time, and reports a failure only after trying them all.
 pub(super) async fn bring(common: &Common) -> Result<(), Failure> {
     let mut client = connect(common).await?;
     let view = show::view(&mut client, false).await?;
@@ -96,7 +96,7 @@ pub(super) async fn bring(common: &Common) -> Result<(), Failure> {
             Err(failure) => stays.push(failure),
         }
     }
-    // They have all been tried; the first one tells what is wrong.
+    // All processes have been tried; report the first failure.
     stays.into_iter().next().map_or(Ok(()), Err)
 }
 
@@ -108,8 +108,8 @@ async fn ask(common: &Common, node: &str, drains: bool) -> Result<(), Failure> {
     }
 }
 
-/// Programs of other homes that are at a node or on their way there, as their homes or the node itself say. Those whose home
-/// is lost end with it.
+/// Counts the processes of other homes that are on `node` or migrating to it, according to their homes or the node
+/// itself. Processes whose home is lost are not counted, since they end with it.
 fn guests(view: &View, node: &str) -> usize {
     let is_lost = |name: &str| view.nodes.iter().any(|one| one.name == name && one.state == NodeState::Lost);
     let counted = view.nodes.iter().find(|one| one.name == node).map_or(0, |one| one.guests as usize);
@@ -126,7 +126,7 @@ fn guests(view: &View, node: &str) -> usize {
     told.max(counted.saturating_sub(orphans))
 }
 
-/// What is left to know before somebody switches the node off.
+/// Returns the message for a drained node, which lists the programs that would end if it were switched off.
 fn emptied(view: &View, node: &str) -> String {
     let own: Vec<String> = view
         .processes
@@ -137,7 +137,7 @@ fn emptied(view: &View, node: &str) -> String {
     match own.len() {
         0 => format!("{node} is empty"),
         _ => format!(
-            "{node} holds nobody else's programs; these have their home there and end with it:{}",
+            "{node} has no guest processes left; these programs have their home there and end with it:{}",
             own.concat()
         ),
     }
@@ -145,8 +145,8 @@ fn emptied(view: &View, node: &str) -> String {
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Reports of all nodes are at most so old: each node tells 24 others in a second. An agent that was restarted has found
-/// its wardens by then.
+/// Returns the maximum age of any node's report: each node reports to 24 others per second. A restarted agent has also
+/// found its wardens within this time.
 fn settled(view: &View) -> Duration {
     Duration::from_secs(3 + view.nodes.len() as u64 / 24)
 }

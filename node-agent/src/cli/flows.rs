@@ -1,4 +1,5 @@
-//! `homing flows`: who talks to whom. The agents know pipes and connections, the relay ports, the view forwarded calls.
+//! `homing flows`: shows which programs communicate with each other. Pipes and connections come from the agents, port
+//! connections from the relay, and forwarded calls from the view.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -27,7 +28,7 @@ pub(super) async fn flows(common: &Common, is_json: bool) -> Result<(), Failure>
     for flow in flows {
         let (by, Conversation { from, to, connections, crosses_nodes, bytes_per_s, .. }) =
             (flow.means(), flow);
-        #[allow(clippy::cast_possible_truncation, reason = "parts of a byte are not shown")]
+        #[allow(clippy::cast_possible_truncation, reason = "fractions of a byte are not shown")]
         let rate = bytes_per_s.map_or("unknown".into(), |rate| table::bytes(rate as u64));
         let crosses = if crosses_nodes { "yes" } else { "no" };
         table.row(vec![from.to_string(), to.to_string(), by, connections.to_string(), crosses.into(), rate]);
@@ -35,14 +36,14 @@ pub(super) async fn flows(common: &Common, is_json: bool) -> Result<(), Failure>
     print(&table.render(colourful(common.color)))
 }
 
-/// Rates are what has been counted since the last look.
+/// Computes transfer rates from the byte counters of consecutive samples.
 #[derive(Default)]
 pub(super) struct Meter {
     counted: HashMap<(String, [u64; 2]), (u64, Instant)>,
 }
 
 impl Meter {
-    /// The fastest come first, then those that cross nodes.
+    /// Returns the current flows, sorted by rate, highest first, and then by whether they cross nodes.
     pub(super) async fn look(&mut self, common: &Common) -> Result<Vec<Conversation>, Failure> {
         let mut agent = connect(common).await?;
         let processes = show::view(&mut agent, false).await?.processes;
@@ -50,7 +51,7 @@ impl Meter {
             Response::Connections(connections) => connections,
             other => return Err(unexpected(&other)),
         };
-        // A relay that has just ended has no connections.
+        // An error means that the relay has just exited, so there are no port connections.
         for port in control::list(&common.dirs().ports())
             .await
             .unwrap_or_default()
@@ -62,7 +63,7 @@ impl Meter {
                 .retain(|other| other.to.home != port.to.home || !other.inodes.contains(&port.inodes[0]));
             connections.push(port);
         }
-        // An agent that does not know the question has no such ends.
+        // An agent that lacks this request has no offloaded ends.
         let lent = match agent.ask(&Request::LentEnds, |_, _| {}).await {
             Ok(Response::LentEnds(lent)) => lent,
             _ => Vec::new(),

@@ -1,5 +1,5 @@
-//! The command line: understands what is asked, asks the agent, prints. Data goes to standard output, talk to
-//! standard error.
+//! The command line: parses the arguments, sends requests to the agent and prints the results. Data goes to standard
+//! output, and messages go to standard error.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -44,14 +44,14 @@ mod usage;
 mod values;
 pub mod warden_args;
 
-/// Runs `homing` with these arguments, the program's name first, and says how it ended.
+/// Runs `homing` with these arguments, starting with the program name, and returns the exit code.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> process::ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
     let cli = match Cli::try_parse_from(&args) {
         Ok(cli) => cli,
         Err(error) => return usage::report(&error, &args).into(),
     };
-    // These tell their starter what goes wrong; standard error is the starter's own.
+    // These verbs report errors to their parent process themselves, because standard error belongs to the parent.
     match &cli.verb {
         Verb::NodeInit { spec } => return crate::dev::init::main(spec).into(),
         Verb::JobProgram { record } => return ::jobs::program::main(record).into(),
@@ -106,7 +106,7 @@ fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
             start_logging(false, true);
             hurry::go_as_usual();
             rustix::process::setsid()
-                .map_err(|error| Failure::new(ExitCode::Failed, "cannot begin a session", error))?;
+                .map_err(|error| Failure::new(ExitCode::Failed, "cannot create a new session (setsid)", error))?;
             ::jobs::parent::main(&record, run::tell_of_task)
         }
         Verb::Doctor(args) => doctor::doctor(&common, args.json),
@@ -123,10 +123,10 @@ fn dispatch(Cli { common, verb }: Cli) -> Result<(), Failure> {
         Verb::Port(verb) => port::port(&common, verb),
         Verb::Relay { settings } => port::relay(&settings),
         Verb::PortWorker => ports::worker::main()
-            .map_err(|error| Failure::new(ExitCode::Failed, "cannot work for the relay", error)),
+            .map_err(|error| Failure::new(ExitCode::Failed, "the relay's port worker failed", error)),
         Verb::Warden(args) => keep(&args),
         Verb::EndWaits { waits } => migration::back::timeouts::end_in_time(&waits)
-            .map_err(|error| Failure::new(ExitCode::Failed, "cannot time out calls", error)),
+            .map_err(|error| Failure::new(ExitCode::Failed, "cannot enforce the timeouts of pending system calls", error)),
         Verb::GuestCgroup => crate::service::hold_guest_cgroup().map_err(|error| {
             Failure::new(ExitCode::Failed, "cannot hold the control group for guests", error)
         }),
@@ -142,13 +142,13 @@ fn serve(common: &Common, args: AgentArgs) -> Result<(), Failure> {
     start_logging(common.verbose, common.quiet);
     hurry::go_first();
     hardening::of_agent()
-        .map_err(|error| Failure::new(ExitCode::Failed, "the agent cannot hide its memory", error))?;
+        .map_err(|error| Failure::new(ExitCode::Failed, "the agent cannot protect its memory by becoming non-dumpable", error))?;
     let (listen, announce) = (args.listen, args.announce);
     let known = node_file(common)?.map(|node| node.listen);
-    // One that it has had before is waited for.
+    // Check only a new address. The agent waits for its saved address to come up.
     if let Some(listen) = listen.filter(|listen| known.is_some_and(|known| known != *listen)) {
         address::check_listen(listen, None).map_err(|error| {
-            Failure::from_error(ExitCode::Failed, "the agent cannot serve", &error).next(error.next())
+            Failure::from_error(ExitCode::Failed, "the agent cannot listen on this address", &error).next(error.next())
         })?;
     }
     let program = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/proc/self/exe"));
@@ -177,11 +177,11 @@ fn serve(common: &Common, args: AgentArgs) -> Result<(), Failure> {
     };
     block_on(agent::serve(options))?.map_err(|error| {
         let next = match &error {
-            AgentError::NoNode { .. } => "make a cluster with `homing init`, or join one with `homing join`",
-            AgentError::AlreadyServed { .. } => "use that one, or stop it first",
+            AgentError::NoNode { .. } => "create a cluster with `homing init`, or join one with `homing join`",
+            AgentError::AlreadyServed { .. } => "use the running agent, or stop it first",
             AgentError::Copy { .. } => agent::COPY_NEXT,
             AgentError::Listen { .. } => {
-                "see who holds the port: homing doctor. If this machine has another address now: homing agent --listen IP"
+                "check what is using the UDP port: homing doctor. If this machine's address has changed: homing agent --listen IP"
             }
             _ => "run `homing doctor`",
         };
@@ -189,12 +189,12 @@ fn serve(common: &Common, args: AgentArgs) -> Result<(), Failure> {
     })
 }
 
-/// Becomes a warden, in a session and a control group of its own so that nothing that ends its agent ends it too.
+/// Runs as a warden, in a separate session and cgroup so that it survives whatever terminates its agent.
 fn keep(args: &WardenArgs) -> Result<(), Failure> {
     let (side, settings) = args.settings();
     let what = match side {
-        Side::Home { pid } => format!("cannot keep the family of {pid}"),
-        Side::Guest => "cannot keep a guest".to_owned(),
+        Side::Home { pid } => format!("the home warden of process {pid} failed"),
+        Side::Guest => "the guest warden failed".to_owned(),
     };
     start_logging(false, true);
     rustix::process::setsid().map_err(|error| Failure::new(ExitCode::Failed, what.as_str(), error))?;
@@ -203,19 +203,19 @@ fn keep(args: &WardenArgs) -> Result<(), Failure> {
     wardens::run(side, settings).map_err(|why| Failure::new(ExitCode::Failed, what, why))
 }
 
-/// Runs a verb to its end, or to that of `--timeout`.
+/// Runs a verb until it completes or `--timeout` expires.
 fn wait(common: &Common, verb: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     block_on(async {
         let Some(limit) = common.timeout else { return verb.await };
         tokio::time::timeout(limit, verb).await.unwrap_or_else(|_| {
-            let why = format!("--timeout of {} is over", table::duration(limit));
-            let failure = Failure::new(ExitCode::UnderWay, "still under way", why);
-            Err(failure.next("what was asked for may go on: homing ps, homing events"))
+            let why = format!("--timeout of {} has expired", table::duration(limit));
+            let failure = Failure::new(ExitCode::UnderWay, "the operation is still under way", why);
+            Err(failure.next("the operation may continue; check with: homing ps, homing events"))
         })
     })?
 }
 
-/// Ends with a job's status, which no code of ours stands for.
+/// Exits with a job's status, which `ExitCode` cannot represent.
 async fn leave(status: impl Future<Output = Result<u8, Failure>>) -> Result<(), Failure> {
     match status.await? {
         0 => Ok(()),
@@ -223,7 +223,7 @@ async fn leave(status: impl Future<Output = Result<u8, Failure>>) -> Result<(), 
     }
 }
 
-/// Repeats a verb, until `--timeout` if there is one.
+/// Repeats a verb forever, or until `--timeout` expires.
 fn repeat<F: Future<Output = Result<(), Failure>>>(
     common: &Common,
     pause: Duration,
@@ -251,19 +251,19 @@ fn block_on<F: Future>(future: F) -> Result<F::Output, Failure> {
     Ok(runtime.block_on(future))
 }
 
-/// Threads that wait for the disk at a time. An agent may have hundreds of records to read, and no more threads than that
-/// where its group has a limit, which the jobs need for themselves.
+/// Maximum number of threads for blocking disk I/O. An agent may have hundreds of records to read, but its cgroup may
+/// limit the number of threads, which the jobs need.
 const DISK_THREADS_MAX: usize = 16;
 
 async fn connect(common: &Common) -> Result<Client, Failure> {
     Client::connect(&common.agent_socket()).await
 }
 
-/// The file that says which node this is, if it is one.
+/// Reads the node's configuration file. Returns `None` if this machine is not a node.
 fn node_file(common: &Common) -> Result<Option<NodeFile>, Failure> {
     read_json(&common.dirs().node_file())
-        .map_err(|error| Failure::from_error(ExitCode::Failed, "cannot tell which node this is", &error))
+        .map_err(|error| Failure::from_error(ExitCode::Failed, "cannot read this node's configuration", &error))
 }
 
-/// Between two tables of a verb that is watched.
+/// Refresh interval of `--watch`.
 const WATCH: Duration = Duration::from_secs(1);

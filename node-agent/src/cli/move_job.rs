@@ -1,4 +1,4 @@
-//! `homing move -j`: moves every process of a job's tasks.
+//! `homing move -j`: migrates every process of a job's tasks.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -13,18 +13,18 @@ use super::{connect, jobs, show, values};
 use crate::api::client::Client;
 use crate::api::{MoveRequest, Request, Target};
 
-/// Moves what it can, and returns the first failure.
+/// Migrates as many of the job's processes as possible, and returns the first failure.
 pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), Failure> {
     let mut client = connect(common).await?;
     let job = values::job(&args.what).unwrap_or_default();
     let tasks = jobs::running_here(common, &mut client, &job).await?;
     let (mut result, mut handled) = (Ok(()), HashSet::new());
-    // The programs go first, so that their next children are born at the target.
+    // Migrate each task's main process first, so that its next children are forked at the target.
     let mut pids: Vec<u32> = tasks.iter().map(|(_, pid)| *pid).collect();
     for pass in 1..=PASSES {
         for pid in pids {
             handled.insert(pid);
-            // A descendant that is there already is asked for all the same, which pins it.
+            // Request the migration even for a descendant that is already at the target, because that pins it.
             let is_there = is_at_target(&mut client, pid, args).await? && pass > 1;
             let common = Common { quiet: common.quiet || is_there, ..common.clone() };
             let moved = migrate_one(&common, &mut client, pid, args).await;
@@ -38,7 +38,7 @@ pub(super) async fn migrate_job(common: &Common, args: &MoveArgs) -> Result<(), 
     result
 }
 
-/// Returns the processes of these tasks, those that compute first.
+/// Returns the processes of these tasks, highest CPU usage first.
 fn descendants(view: &View, tasks: &[(String, u32)]) -> Vec<u32> {
     let labels: HashSet<&String> = tasks.iter().map(|(label, _)| label).collect();
     let own = view.lineage.iter().filter(|lineage| lineage.process.home == view.node);
@@ -54,7 +54,7 @@ fn descendants(view: &View, tasks: &[(String, u32)]) -> Vec<u32> {
     processes.into_iter().map(|process| process.pid).collect()
 }
 
-/// Returns whether a process is at the target, after waiting for a migration that the balancer has begun.
+/// Returns whether a process is at the target, after waiting for any migration that the balancer has started.
 async fn is_at_target(client: &mut Client, pid: u32, args: &MoveArgs) -> Result<bool, Failure> {
     let began = Instant::now();
     loop {
@@ -69,7 +69,7 @@ async fn is_at_target(client: &mut Client, pid: u32, args: &MoveArgs) -> Result<
             return Ok(process.at == *target);
         }
         if args.no_wait {
-            // It is on its way with a relative.
+            // The process is already migrating with another member of its family.
             return Ok(true);
         }
         sleep(MOVING_POLL).await;
@@ -81,7 +81,7 @@ async fn has_ended(client: &mut Client, pid: u32) -> bool {
     client.ask(&probe, |_, _| {}).await.is_err_and(|failure| failure.code == ExitCode::NotFound)
 }
 
-/// The programs, their descendants, and the children that those started meanwhile.
+/// One pass each for the main processes, their descendants, and the children that were started in the meantime.
 const PASSES: usize = 3;
 
 const MOVING_MAX: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! `move` and `why`.
+//! The verbs `move`, `pin`, `unpin` and `why`.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -18,8 +18,8 @@ pub(super) async fn migrate(common: &Common, args: &MoveArgs) -> Result<(), Fail
     }
     let pid = args.what.parse().map_err(|_| {
         let what = format!("cannot move {}", args.what);
-        let failure = Failure::new(ExitCode::Usage, what, "it is no PID");
-        failure.next("homing ps, or -j for a submitted job")
+        let failure = Failure::new(ExitCode::Usage, what, "the argument is not a PID");
+        failure.next("find the PID with `homing ps`, or use -j for a submitted job")
     })?;
     migrate_one(common, &mut connect(common).await?, pid, args).await
 }
@@ -38,13 +38,13 @@ pub(super) async fn migrate_one(
     let answer = client.ask(&request, |round, bytes_sent| {
         if shows_progress {
             progress_shown = true;
-            // With standard error gone there is nobody to tell.
+            // There is no way to report a failure to write to standard error.
             let _ = write!(std::io::stderr(), "\rround {round}, {} sent \x1b[K", table::bytes(bytes_sent));
         }
     });
     let answer = answer.await;
     if progress_shown {
-        // The line of the progress makes room for the result.
+        // Erase the progress line before printing the result.
         let _ = write!(std::io::stderr(), "\r\x1b[K");
     }
     match answer? {
@@ -65,7 +65,7 @@ pub(super) async fn migrate_one(
 pub(super) async fn pin(common: &Common, pid: u32, stays: bool) -> Result<(), Failure> {
     match connect(common).await?.ask(&Request::Pin { pid, stays }, |_, _| {}).await? {
         Response::Pinned { at } if stays => talk(common, &format!("{pid} stays at {at}")),
-        Response::Pinned { at } => talk(common, &format!("{pid} is at {at} and moves by load")),
+        Response::Pinned { at } => talk(common, &format!("{pid} is at {at} and is load-balanced again")),
         other => return Err(unexpected(&other)),
     }
     Ok(())
@@ -91,7 +91,7 @@ pub(super) async fn why(common: &Common, args: &WhyArgs) -> Result<(), Failure> 
     }
 }
 
-/// The answer of `why` as a person reads it.
+/// Formats the result of `homing why` for people to read.
 pub(super) fn explained(report: &WhyReport) -> String {
     let WhyReport { pid, command, home, at, .. } = report;
     let place = if at == home { format!("is at home, {home}") } else { format!("of {home} is at {at}") };
@@ -109,7 +109,7 @@ pub(super) fn explained(report: &WhyReport) -> String {
         let can = if &node.node == home && node.reasons.is_empty() { "yes" } else { can };
         let gain = node.gain.map_or(String::new(), |Gain { saves_s, needed_s }| {
             let what = if saves_s < 0.0 { "lose" } else { "save" };
-            format!("  by load it would {what} {:.1} s, to move it must save {needed_s:.1} s", saves_s.abs())
+            format!("  migrating would {what} {:.1} s; the load balancer requires a saving of {needed_s:.1} s", saves_s.abs())
         });
         text.push_str(&format!("  {:width$}  can: {can}{home_word}{gain}\n", node.node));
         for reason in &node.reasons {
@@ -204,13 +204,11 @@ mod tests {
         };
         assert_eq!(
             explained(&report),
-            "71 sim is at home, alpha\n\
-             \x20 stays: it is pinned, or was moved by hand; fix: homing unpin 71\n\
-             \x20 bravo    can: yes  by load it would lose 1.2 s, to move it must save 0.6 s\n\
-             \x20 charlie  can: no\n\
-             \x20            too little memory; fix: free some\n\
-             \x20 confined away from home to compute: what it has open\n\
-             \x20 refused away from home: io_uring_setup, 2 times\n"
+            "71 sim is at home, alpha\n\x20 stays: it is pinned, or was moved by hand; fix: homing \
+             unpin 71\n\x20 bravo    can: yes  migrating would lose 1.2 s; the load balancer requires \
+             a saving of 0.6 s\n\x20 charlie  can: no\n\x20            too little memory; fix: free \
+             some\n\x20 confined away from home to compute: what it has open\n\x20 refused away from \
+             home: io_uring_setup, 2 times\n"
         );
         report.holds = vec![reason("a shared map", "none")];
         assert!(explained(&report).contains("bravo    can: no"));

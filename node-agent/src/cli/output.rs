@@ -17,11 +17,11 @@ use super::args::{Color, Common};
 
 /// Text that [`print()`] accepts.
 pub(super) trait Printable {
-    /// Returns the text as it is written.
+    /// Returns the text with its control characters escaped.
     fn escaped(&self) -> String;
 }
 
-/// Newlines pass, so a part that could contain one needs [`escape::line`] first.
+/// Newlines are not escaped, so any part that could contain one needs [`escape::line`] first.
 impl Printable for String {
     fn escaped(&self) -> String {
         escape::lines(self)
@@ -39,10 +39,10 @@ pub(super) fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
     written.map_err(|error| Failure::new(ExitCode::Failed, "cannot write to standard output", error))
 }
 
-/// Prints a table. One that is watched replaces the one before.
+/// Prints a table. With `--watch`, it replaces the previous one on the screen.
 pub(super) fn print_table(common: &Common, is_watched: bool, table: &impl Printable) -> Result<(), Failure> {
     if is_watched && colourful(common.color) {
-        // Home and clear.
+        // Move the cursor to the top left and clear the screen.
         print_bytes(b"\x1b[H\x1b[J")?;
     }
     print(table)
@@ -57,7 +57,7 @@ pub(super) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
 /// Prints one line to standard error, unless `--quiet` is given.
 pub(super) fn talk(common: &Common, line: &str) {
     if !common.quiet {
-        // With standard error gone there is nobody to talk to.
+        // There is no way to report a failure to write to standard error.
         let _ = writeln!(std::io::stderr(), "{}", escape::line(line));
     }
 }
@@ -77,20 +77,20 @@ pub(super) fn print_failure(failure: &Failure) {
         why: failure.why.iter().map(|why| escape::line(why)).collect(),
         next: failure.next.as_deref().map(escape::line),
     };
-    // With standard error gone there is nobody to tell.
+    // There is no way to report a failure to write to standard error.
     let _ = writeln!(std::io::stderr(), "homing: {escaped}");
 }
 
 /// Asks a question on the terminal. Returns whether the answer is yes.
 pub(super) fn confirm(question: &str) -> bool {
-    // With standard error gone nobody has read it, and nobody answers.
+    // If standard error is closed, the user cannot see the question and will not answer yes.
     let _ = write!(std::io::stderr(), "{} [y/N] ", escape::line(question));
     let mut answer = String::new();
     let read = std::io::stdin().read_line(&mut answer);
     read.is_ok() && matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes")
 }
 
-/// Whether standard output shall have colours.
+/// Returns whether to use colours on standard output.
 pub(super) fn colourful(color: Color) -> bool {
     let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     match color {
@@ -116,7 +116,7 @@ pub(super) fn start_logging(verbose: bool, quiet: bool) {
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(false)
-        // A log that takes no more, for instance on a full disk, would end whoever writes to it.
+        // Otherwise a failed write to the log, for instance on a full disk, would crash the process.
         .log_internal_errors(false);
     tracing_subscriber::registry().with(lines.with_filter(filter)).init();
 }

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use tui::model::{Lineage, Process, ProcessRef, View};
 
-/// A process with its place in the tree.
+/// A process and its depth in the tree.
 pub(super) struct Row<'a> {
     pub(super) process: &'a Process,
     pub(super) lineage: Option<&'a Lineage>,
@@ -22,7 +22,7 @@ pub(super) fn rows(view: &View) -> Vec<Row<'_>> {
         let parent = parent.map(|pid| ProcessRef { home: process.home.clone(), pid });
         children.entry(parent.filter(|parent| listed.contains(parent))).or_default().push(process);
     }
-    // The whole list follows the roots, for processes whose reported parents form a cycle.
+    // Append all processes after the roots, to include those whose reported parents form a cycle.
     let roots = children.remove(&None).unwrap_or_default().into_iter().chain(&view.processes);
     let mut stack: Vec<(&Process, usize)> = roots.rev().map(|process| (process, 0)).collect();
     let (mut rows, mut shown) = (Vec::new(), HashSet::new());

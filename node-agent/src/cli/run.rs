@@ -1,5 +1,5 @@
-//! `homing run`: registers, then becomes the program, in its own PID. Nothing stays of homing in the program: no parent, no
-//! library, no descriptor, so terminal, directory, environment, signals and exit code are the program's own.
+//! `homing run`: registers with the agent, then executes the program under the same PID. No parent process, library or
+//! descriptor of homing remains, so the terminal, directory, environment, signals and exit code are the program's own.
 
 use std::path::Path;
 
@@ -12,10 +12,10 @@ use crate::api::client::{Client, unexpected};
 use crate::api::jobs::JobRequest;
 use crate::api::{Request, Response};
 
-/// Starts a run with this process, and confines it if that is asked for.
+/// Starts a run with this process, and confines it if `--confine` is given.
 ///
 /// # Errors
-/// `NotStarted` with the reason if the agent cannot take it.
+/// `NotStarted`, with the reason, if the agent cannot register or confine the process.
 pub(super) async fn register(common: &Common, args: &RunArgs) -> Result<(), Failure> {
     let registered = async {
         let mut client = Client::connect(&common.agent_socket()).await?;
@@ -25,8 +25,8 @@ pub(super) async fn register(common: &Common, args: &RunArgs) -> Result<(), Fail
         };
         if let Some(why) = unmanaged {
             let failure =
-                Failure::new(ExitCode::Done, "the program starts, but its run does not migrate by load", why);
-            warn(common, &failure.next("see what is managed: homing ps"));
+                Failure::new(ExitCode::Done, "the program starts, but its processes will not be load-balanced", why);
+            warn(common, &failure.next("list the managed processes: homing ps"));
         }
         // Without the mark, descendants are still found through their parents.
         let _ = mark.apply();
@@ -39,7 +39,7 @@ pub(super) async fn register(common: &Common, args: &RunArgs) -> Result<(), Fail
     registered.await.map_err(|failure| Failure { code: ExitCode::NotStarted, ..failure })
 }
 
-/// Has the agent at this socket look at a task, if there is an agent.
+/// Notifies the agent at `socket`, if there is one, that a task's state has changed.
 pub(super) async fn tell_of_task(socket: &Path, task: TaskId) {
     let news = Request::Job(JobRequest::News { task });
     let told = async { Client::connect(socket).await?.ask(&news, |_, _| {}).await };

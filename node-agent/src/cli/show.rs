@@ -1,4 +1,4 @@
-//! `ps`, `nodes` and `events`.
+//! The verbs `ps`, `nodes` and `events`.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -43,7 +43,7 @@ pub(super) fn events(common: &Common, args: &EventsArgs) -> Result<(), Failure> 
         let response = client.ask(&Request::Events { after: last.get() }, |_, _| {}).await?;
         let Response::Events { events, next } = response else { return Err(unexpected(&response)) };
         last.set(next);
-        // Where the local offset cannot be told, UTC is still in order.
+        // Fall back to UTC if the local offset cannot be determined.
         let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
         for event in &events {
             if args.json { print_json(event)? } else { print(&event_line(event, offset))? }
@@ -53,7 +53,7 @@ pub(super) fn events(common: &Common, args: &EventsArgs) -> Result<(), Failure> 
     if args.follow { repeat(common, FOLLOW, once) } else { wait(common, once()) }
 }
 
-/// Asks for everything the agent knows.
+/// Fetches the agent's view of the cluster.
 pub(super) async fn view(client: &mut Client, all: bool) -> Result<View, Failure> {
     match client.ask(&Request::View { all }, |_, _| {}).await? {
         Response::View(view) => Ok(*view),
@@ -159,11 +159,11 @@ const NODE_COLUMNS: &[Column] = &[
     ("RTT", Align::Right),
 ];
 
-/// Characters of a command that fit into a table.
+/// Maximum number of characters of a command in the table.
 const COMMAND_CHARS: usize = 40;
 
-/// Deeper processes are indented no further.
+/// Maximum indentation depth in the process tree.
 const DEPTH_SHOWN: usize = 8;
 
-/// Between two questions of `events -f`.
+/// Poll interval of `homing events -f`.
 const FOLLOW: Duration = Duration::from_millis(250);

@@ -1,4 +1,4 @@
-//! Plain tables and the words for quantities.
+//! Plain-text tables, and formatting of sizes, times and counts.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ pub(super) struct Table {
     rows: Vec<Vec<String>>,
 }
 
-/// A table as text. Its cells are escaped already, and its only escape sequences are those of the titles.
+/// A table as text. Its cells are already escaped, and its only escape sequences are those of the column titles.
 #[derive(Debug, Default)]
 pub(super) struct Rendered(String);
 
 impl Rendered {
-    /// Puts a line above the table.
+    /// Prepends a heading line to the table.
     pub(super) fn below(self, heading: &str) -> Rendered {
         Rendered(format!("{}\n{}", escape::line(heading), self.0))
     }
@@ -34,12 +34,12 @@ impl Printable for Rendered {
 /// A column's title and alignment.
 pub(super) type Column = (&'static str, Align);
 
-/// On which side a column is flush.
+/// Alignment of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Align {
-    /// Words.
+    /// Left-aligned, for text.
     Left,
-    /// Numbers.
+    /// Right-aligned, for numbers.
     Right,
 }
 
@@ -53,7 +53,7 @@ impl Table {
         self.rows.push(cells.iter().map(|cell| escape::line(cell)).collect());
     }
 
-    /// As text, the titles in bold if `colourful`.
+    /// Renders the table as text, with bold titles if `colourful`.
     pub(super) fn render(&self, colourful: bool) -> Rendered {
         let width = |index: usize| {
             let cells = self.rows.iter().map(|row| row[index].chars().count());
@@ -80,8 +80,8 @@ impl Table {
     }
 }
 
-/// `212 MiB`.
-#[expect(clippy::cast_precision_loss, reason = "shown with two digits")]
+/// Formats a size, such as `212 MiB`.
+#[expect(clippy::cast_precision_loss, reason = "at most one decimal place is shown")]
 pub(super) fn bytes(bytes: u64) -> String {
     let mut value = bytes as f64;
     let mut unit = "B";
@@ -94,19 +94,19 @@ pub(super) fn bytes(bytes: u64) -> String {
     if unit == "B" || value >= 100.0 { format!("{value:.0} {unit}") } else { format!("{value:.1} {unit}") }
 }
 
-/// A time of day where the clocks are `offset` from UTC.
+/// Formats a time of day in the time zone with this UTC offset.
 pub(super) fn clock(time: OffsetDateTime, offset: UtcOffset) -> String {
     let (hour, minute, second) = time.to_offset(offset).to_hms();
     format!("{hour:02}:{minute:02}:{second:02}")
 }
 
-/// `1 process`, `2 processes`: `ending` is what the word has for more than one.
+/// Formats a count, such as `1 process` or `2 processes`. `plural_suffix` is appended unless the count is 1.
 pub(super) fn count(number: impl Into<u64>, word: &str, ending: &str) -> String {
     let number = number.into();
     format!("{number} {word}{}", if number == 1 { "" } else { ending })
 }
 
-/// `12 ms`, `1.9 s`, `2 m 03 s`, `1 h 05 m`.
+/// Formats a duration, such as `12 ms`, `1.9 s`, `2 m 03 s` or `1 h 05 m`.
 pub(super) fn duration(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {

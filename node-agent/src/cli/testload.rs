@@ -1,6 +1,6 @@
-//! `testload`: a program that is as much of a load as it is told to be, to try out how programs move.
+//! `homing testload`: a configurable workload for trying out migration.
 //!
-//! It looks at all of its memory again and again. A page that is not as it left it ends it with code 1.
+//! It verifies its memory continuously, and exits with code 1 if a page is corrupted.
 
 use std::fs::File;
 use std::hint::black_box;
@@ -18,13 +18,13 @@ use super::{print, table};
 use crate::agent::TESTLOAD;
 
 pub(super) fn testload(args: &TestloadArgs) -> Result<(), Failure> {
-    // `move` knows it by its name from agents and wardens, which run the same program.
+    // The process name lets `homing move` distinguish it from agents and wardens, which run the same binary.
     let name = std::ffi::CString::new(TESTLOAD).unwrap_or_default();
-    set_name(&name).map_err(|error| failed("cannot be told from an agent", error))?;
+    set_name(&name).map_err(|error| failed("cannot set its process name", error))?;
     let mut memory = Memory::new(args.mem);
-    let mut file = Scratch::new().map_err(|error| failed("cannot have a file", error))?;
+    let mut file = Scratch::new().map_err(|error| failed("cannot create its scratch file", error))?;
     let (began, mut changed, mut read, mut written) = (Instant::now(), 0, 0, 0);
-    // The kernel counts a process's time anew at each node, so the work is counted here.
+    // The kernel restarts a process's CPU time at each node, so count the work here.
     let (slice, mut computed) = (time_of_slice(), Duration::ZERO);
     loop {
         let elapsed = began.elapsed();
@@ -35,10 +35,10 @@ pub(super) fn testload(args: &TestloadArgs) -> Result<(), Failure> {
             changed += PAGE as u64;
         }
         while written < due(args.write) {
-            written += file.write().map_err(|error| failed("cannot write", error))?;
+            written += file.write().map_err(|error| failed("cannot write to its scratch file", error))?;
         }
         while read < due(args.read) {
-            read += file.read().map_err(|error| failed("cannot read", error))?;
+            read += file.read().map_err(|error| failed("cannot read from its scratch file", error))?;
         }
         if args.cpu.is_some_and(|cpu| computed >= cpu) || args.limit.is_some_and(|limit| elapsed >= limit) {
             break;
@@ -54,7 +54,7 @@ pub(super) fn testload(args: &TestloadArgs) -> Result<(), Failure> {
     }
     (0..memory.pages()).try_for_each(|page| memory.check(page)).map_err(|page| memory.wrong(page))?;
     print(&format!(
-        "work of {} in {}; changed {} of memory, read {}, wrote {}; all {} of memory are right\n",
+        "work of {} in {}; changed {} of memory, read {}, wrote {}; all {} of memory verified\n",
         table::duration(computed),
         table::duration(began.elapsed()),
         table::bytes(changed),
@@ -64,7 +64,7 @@ pub(super) fn testload(args: &TestloadArgs) -> Result<(), Failure> {
     ))
 }
 
-/// Pages whose every word says which page it is, and how often it was changed.
+/// Test memory in which every word encodes its page number and how often that page was changed.
 struct Memory {
     words: Vec<u64>,
     changes: Vec<u32>,
@@ -83,8 +83,10 @@ impl Memory {
         self.changes.len()
     }
 
+    /// Verifies the contents of a page.
+    ///
     /// # Errors
-    /// The page, if it is not as it was left.
+    /// The page number, if the page is corrupted.
     fn check(&self, page: usize) -> Result<(), usize> {
         let right = word(page, self.changes[page]);
         let is_right = self.words[page * WORDS..][..WORDS].iter().all(|word| *word == right);
@@ -103,7 +105,7 @@ impl Memory {
         Ok(())
     }
 
-    /// Looks at some more pages.
+    /// Verifies the next few pages.
     fn look_on(&mut self) -> Result<(), usize> {
         for _ in 0..self.pages().min(PAGES_A_LOOK) {
             self.check(self.next_look)?;
@@ -113,8 +115,8 @@ impl Memory {
     }
 
     fn wrong(&self, page: usize) -> Failure {
-        let why = format!("page {page} of {} is not as it was left", self.pages());
-        Failure::new(ExitCode::Failed, "the memory of this testload is damaged", why)
+        let why = format!("page {page} of {} does not contain the expected pattern", self.pages());
+        Failure::new(ExitCode::Failed, "the memory of this testload is corrupted", why)
     }
 }
 
@@ -122,7 +124,7 @@ fn word(page: usize, changes: u32) -> u64 {
     (page as u64) << 32 ^ u64::from(changes).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// A file without a name, which is gone with the process.
+/// An unlinked temporary file, which disappears with the process.
 struct Scratch {
     file: File,
     block: Vec<u8>,
@@ -147,20 +149,20 @@ impl Scratch {
     }
 }
 
-/// The processor time that [`compute`] takes here.
+/// Measures the CPU time that one call of [`compute`] takes on this machine.
 fn time_of_slice() -> Duration {
     let slice = |_| {
         let before = processor_time();
         compute();
         processor_time().saturating_sub(before)
     };
-    // Others disturb some of them, and a move in between makes nonsense of one.
+    // Use the median: other processes disturb some samples, and a migration invalidates one.
     let mut slices: Vec<Duration> = (0..SLICES_TRIED).map(slice).collect();
     slices.sort_unstable();
     slices[slices.len() / 2].max(Duration::from_micros(1))
 }
 
-/// For about a millisecond.
+/// Burns about a millisecond of CPU time.
 fn compute() {
     let mut value = 1_u64;
     for step in 0..STEPS {
@@ -170,7 +172,7 @@ fn compute() {
 }
 
 fn failed(why: &str, error: impl std::fmt::Display) -> Failure {
-    Failure::new(ExitCode::Failed, format!("this testload {why}"), error)
+    Failure::new(ExitCode::Failed, format!("the test workload {why}"), error)
 }
 
 const PAGE: usize = 4096;
@@ -180,12 +182,12 @@ const PAGES_A_LOOK: usize = 16;
 /// Bytes that one call reads or writes.
 const BLOCK: usize = 64 << 10;
 
-/// Steps of arithmetic between two looks at the clocks.
+/// Arithmetic steps between two reads of the clock.
 const STEPS: u64 = 500_000;
 
 const SLICES_TRIED: usize = 9;
 
-/// Of a load that does not compute.
+/// Sleep per iteration when no CPU load is requested.
 const REST: Duration = Duration::from_millis(5);
 
 #[cfg(test)]

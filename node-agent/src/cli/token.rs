@@ -1,4 +1,4 @@
-//! Where a join token comes from: every user of a machine can read the arguments of a program there.
+//! Reads a join token. A file or standard input is safer than an argument, which every user of the machine can see.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
@@ -8,7 +8,7 @@ use machine::exit::{ExitCode, Failure};
 
 use super::cluster::TOKEN_NEXT;
 
-/// The token as it was given, or from a file or standard input.
+/// Returns the token from the argument, from a file or from standard input.
 pub(super) fn read(given: Option<String>, file: Option<&Path>, what: &str) -> Result<String, Failure> {
     let (from, source): (&str, Box<dyn Read>) = match (given, file) {
         (Some(token), _) if token != "-" => return Ok(token),
@@ -20,7 +20,7 @@ pub(super) fn read(given: Option<String>, file: Option<&Path>, what: &str) -> Re
         }
         _ => {
             if std::io::stdin().is_terminal() {
-                // With standard error gone there is nobody to ask.
+                // The token can still be read if the prompt cannot be printed.
                 let _ = write!(std::io::stderr(), "token: ");
             }
             ("standard input", Box::new(std::io::stdin()))
@@ -30,12 +30,12 @@ pub(super) fn read(given: Option<String>, file: Option<&Path>, what: &str) -> Re
     BufReader::new(source.take(TOKEN_LINE_BYTES_MAX))
         .read_line(&mut line)
         .map_err(|error| Failure::new(ExitCode::Failed, what, format!("cannot read {from}: {error}")))?;
-    // The printed line ends with it.
+    // The input may be the whole printed `homing join` command, which ends with the token.
     line.split_whitespace()
         .last()
         .map(str::to_owned)
-        .ok_or_else(|| Failure::new(ExitCode::Usage, what, format!("{from} holds no token")).next(TOKEN_NEXT))
+        .ok_or_else(|| Failure::new(ExitCode::Usage, what, format!("{from} contains no token")).next(TOKEN_NEXT))
 }
 
-/// More than any printed line has.
+/// Limit on the input line; any printed `homing join` command is shorter.
 const TOKEN_LINE_BYTES_MAX: u64 = 4096;

@@ -1,4 +1,4 @@
-//! `homing top`: feeds the dashboard with views and does what its keys ask for.
+//! `homing top`: feeds views to the dashboard and executes its keyboard commands.
 
 use std::pin::pin;
 use std::sync::mpsc;
@@ -22,7 +22,7 @@ use crate::api::client::unexpected;
 use crate::api::{MoveRequest, Request, Response, Target};
 
 pub(super) fn top(common: &Common) -> Result<(), Failure> {
-    // It can be told only as long as there is one thread.
+    // The local UTC offset can be read only while the process is single-threaded.
     let offset = UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC);
     show(common, offset, async {
         match signal(SignalKind::terminate()) {
@@ -32,17 +32,18 @@ pub(super) fn top(common: &Common) -> Result<(), Failure> {
     })
 }
 
-/// Shows the dashboard until the user quits it or `stop` ends.
+/// Shows the dashboard until the user quits or `stop` completes.
 pub(super) fn show(
     common: &Common,
     offset: UtcOffset,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Failure> {
-    // The first view is asked for before the terminal changes, so that a missing agent is an ordinary message.
+    // Fetch the first view before switching the terminal's mode, so that a missing agent gives an ordinary error
+    // message.
     let first = block_on(async { view(&mut connect(common).await?, false).await })??;
     let node = first.node.clone();
     let (events, received) = mpsc::channel();
-    // The receiver is here; it cannot be gone.
+    // This cannot fail, because the receiver is still in scope.
     let _ = events.send(Event::View(first));
     let feeder = {
         let (common, events) = (common.clone(), events.clone());
@@ -56,14 +57,14 @@ pub(super) fn show(
     };
     let failed = |error: &dyn std::error::Error| {
         Failure::from_error(ExitCode::Failed, "cannot show the dashboard", error)
-            .next("run it in a terminal; `homing ps` and `homing nodes` need none")
+            .next("run it in a terminal, or use `homing ps` and `homing nodes`, which need none")
     };
     let terminal = Terminal::enter().map_err(|error| failed(&error))?;
     let ask = |wish: Wish| {
         let (common, events, node) = (common.clone(), events.clone(), node.clone());
         std::thread::spawn(move || {
             let result = fulfil(&common, &node, &wish).map_err(|failure| failure.to_string());
-            // The dashboard may have ended meanwhile.
+            // The dashboard may have exited in the meantime.
             let _ = events.send(Event::RequestDone(wish, result));
         });
     };
@@ -71,7 +72,7 @@ pub(super) fn show(
         .map_err(|error| failed(&error))
 }
 
-/// Sends a view every second, or why there is none, until the dashboard or the process ends.
+/// Sends the dashboard a view or a connection error every second, until the dashboard or the process exits.
 fn feed(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<Event>) {
     let feeding = block_on(async {
         let mut stop = pin!(async {
@@ -98,7 +99,7 @@ fn feed(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<E
             let event = match looked.await {
                 Ok(Ok(view)) => Event::View(view),
                 Ok(Err(failure)) => Event::Disconnected(failure.to_string()),
-                Err(_) => Event::Disconnected("the agent gives no answer".into()),
+                Err(_) => Event::Disconnected("the agent does not reply".into()),
             };
             if matches!(event, Event::Disconnected(_)) {
                 client = None;
@@ -109,16 +110,17 @@ fn feed(common: &Common, stop: impl Future<Output = ()>, events: &mpsc::Sender<E
         }
     });
     if let Err(failure) = feeding {
-        // The dashboard may have ended meanwhile.
+        // The dashboard may have exited in the meantime.
         let _ = events.send(Event::Disconnected(failure.to_string()));
     }
 }
 
-/// Until the dashboard ends. Forwarded calls have their own place there.
+/// Sends the dashboard the flows between programs until it exits. Forwarded calls are omitted, since it shows them
+/// separately.
 async fn feed_conversations(common: &Common, events: &mpsc::Sender<Event>) {
     let mut meter = Meter::default();
     loop {
-        // The view tells of an agent that does not answer.
+        // Ignore errors: the view feed already reports an unresponsive agent.
         let mut conversations = meter.look(common).await.unwrap_or_default();
         conversations.retain(|conversation| conversation.by != "calls");
         if events.send(Event::Conversations(conversations)).is_err() {
@@ -134,7 +136,7 @@ fn fulfil(common: &Common, node: &str, wish: &Wish) -> Result<String, Failure> {
             return Ok(process.pid);
         }
         let (what, why) =
-            (format!("cannot: {wish}"), format!("its home is {}, this is {node}", process.home));
+            (format!("cannot execute the command: {wish}"), format!("its home is {}, but this node is {node}", process.home));
         Err(Failure::new(ExitCode::NotFound, what, why).next(format!("run `homing top` at {}", process.home)))
     };
     let request = match wish {
@@ -149,7 +151,7 @@ fn fulfil(common: &Common, node: &str, wish: &Wish) -> Result<String, Failure> {
         Response::Moved { from, report } => {
             Ok(format!("moved {from} -> {}, epoch {}", report.at, report.epoch))
         }
-        Response::AlreadyThere { at } => Ok(format!("it is at {at} already")),
+        Response::AlreadyThere { at } => Ok(format!("the process is at {at} already")),
         Response::Why(report) => Ok(explained(&report)),
         other => Err(unexpected(&other)),
     }
@@ -159,11 +161,11 @@ fn move_request(pid: u32, to: Target) -> Request {
     Request::Move(MoveRequest { pid, to, dry_run: false, wait: true })
 }
 
-/// The signal goes to the deputy as everyone else's would, with the rights of this user.
+/// Sends a signal to the PID at home, like any other sender, with the user's own permissions.
 fn send_signal(pid: u32, number: i32, wish: &Wish) -> Result<String, Failure> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let signal = rustix::process::Signal::from_named_raw(number);
-    let failed = |why: &dyn std::fmt::Display| Failure::new(ExitCode::Failed, format!("cannot: {wish}"), why);
+    let failed = |why: &dyn std::fmt::Display| Failure::new(ExitCode::Failed, format!("cannot execute the command: {wish}"), why);
     let (Some(pid), Some(signal)) = (pid, signal) else { return Err(failed(&"there is no such process")) };
     kill_process(pid, signal).map_err(|error| failed(&error))?;
     Ok(format!("done: {wish}"))
@@ -171,7 +173,7 @@ fn send_signal(pid: u32, number: i32, wish: &Wish) -> Result<String, Failure> {
 
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Each look has the homes read the descriptors of their programs.
+/// Refresh interval of the flows. Each refresh makes the homes read their programs' descriptors.
 const CONVERSATIONS_EVERY: Duration = Duration::from_secs(5);
 
 const ANSWER_MAX: Duration = Duration::from_secs(3);

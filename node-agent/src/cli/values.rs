@@ -1,4 +1,4 @@
-//! Values on the command line that are not just words.
+//! Parsers for command-line values.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,64 +10,65 @@ mod amounts;
 
 pub(super) use amounts::{Memory, duration, size};
 
-/// An address where others can reach this machine; the agent's port unless one is given.
+/// Parses an address at which other nodes can reach this machine. The UDP port defaults to the agent's.
 pub(super) fn listen(text: &str) -> Result<SocketAddr, String> {
     let addr = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, config::AGENT_PORT).into()));
     let addr: SocketAddr = addr
-        .map_err(|_| format!("`{text}` is no address such as 10.0.0.1, 10.0.0.1:7749 or [fd00::1]:7749"))?;
+        .map_err(|_| format!("`{text}` is not a valid address; use a form such as 10.0.0.1, 10.0.0.1:7749 or [fd00::1]:7749"))?;
     if addr.ip().is_unspecified() || addr.port() == 0 {
-        return Err(format!("others cannot reach `{text}`; give one address of this machine and a port"));
+        return Err(format!("other nodes cannot reach `{text}`; give a specific address of this machine and a non-zero \
+         UDP port"));
     }
     Ok(addr)
 }
 
-/// The name of a node, also from the host name of its machine.
+/// Parses a node name. A host name is converted to the corresponding node name.
 pub(super) fn node(text: &str) -> Result<String, String> {
     let is_host = text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
-    // Whoever knows the nodes says what he thinks of anything else.
+    // Pass anything else through: the agent, which knows the nodes, reports the error.
     Ok(if is_host { config::host_as_node(text) } else { text.to_owned() })
 }
 
-/// The same where only a possible name makes sense.
+/// Like [`node`], but rejects anything that is not a valid node name.
 pub(super) fn known_node(text: &str) -> Result<String, String> {
     config::node_name(&node(text)?)
 }
 
-/// A positive number with or without decimals.
+/// Parses a positive number, with or without decimals.
 pub(super) fn amount(text: &str) -> Result<f64, String> {
     let parsed = text.parse::<f64>().ok().filter(|amount| (AMOUNT.0..=AMOUNT.1).contains(amount));
-    parsed.ok_or_else(|| format!("`{text}` is no amount from {} to {}", AMOUNT.0, AMOUNT.1))
+    parsed.ok_or_else(|| format!("`{text}` is not a number between {} and {}", AMOUNT.0, AMOUNT.1))
 }
 
-/// A job by its number, or by its name.
+/// Parses a job number or name.
 pub(super) fn job(text: &str) -> Result<String, String> {
-    // `71_3` is a task.
+    // Keep the underscore in a task ID such as `71_3`.
     let is_name = text.starts_with(|c: char| c.is_ascii_alphabetic());
     Ok(if is_name { job_name(text) } else { text.to_owned() })
 }
 
-/// The name that a job is given: as in the names of nodes, `-` stands for `_`, which tells tasks.
+/// Normalizes a job name. As in node names, `_` becomes `-`, because `_` separates the task index.
 pub(super) fn job_name(text: &str) -> String {
     text.replace('_', "-")
 }
 
-/// A user of this machine.
+/// Parses the name or UID of a local user.
 pub(super) fn user(text: &str) -> Result<u32, String> {
     text.parse()
         .ok()
         .or_else(|| proc::user_id(text))
-        .ok_or_else(|| format!("`{text}` is no user of this machine"))
+        .ok_or_else(|| format!("`{text}` is not a user on this machine"))
 }
 
-/// Of processors, or of their speed.
+/// Valid range for a CPU count or a CPU speed.
 const AMOUNT: (f64, f64) = (0.01, 10_000.0);
 
-/// A level of x86-64, as compilers name it or shorter.
+/// Parses an x86-64 microarchitecture level, such as `x86-64-v3` or `v3`.
 pub(super) fn level(text: &str) -> Result<Level, String> {
     let is_it =
         |level: &Level| level.name().strip_prefix("x86-64-") == Some(text.trim_start_matches("x86-64-"));
     let names = Level::ALL.map(Level::name).join(" and ");
-    Level::ALL.into_iter().find(is_it).ok_or_else(|| format!("the levels are {names}"))
+    Level::ALL.into_iter().find(is_it).ok_or_else(|| format!("the supported levels are {names}"))
 }
 
 #[cfg(test)]

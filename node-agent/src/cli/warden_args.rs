@@ -1,4 +1,4 @@
-//! How an agent starts its wardens: the grammar of the hidden verb `warden`.
+//! Arguments of the hidden verb `warden`, with which an agent starts its wardens.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -12,66 +12,66 @@ use wardens::{Settings, Side};
 
 use crate::members::node_id_from_hex;
 
-/// `homing warden`.
+/// Arguments of `homing warden`.
 #[derive(Clone, Debug, Args)]
 pub struct WardenArgs {
-    /// Which end of the family.
+    /// Whether to run a home warden or a guest warden.
     #[command(subcommand)]
     pub side: WardenSide,
 }
 
-/// Which end of a family a warden keeps.
+/// The end of a family that a warden manages: home or guest.
 #[derive(Clone, Debug, Subcommand)]
 pub enum WardenSide {
-    /// Trace the deputy and grant epochs
+    /// Run a home warden, which traces the deputies and grants epochs
     Home {
-        /// The family's first process
+        /// PID of the family's first process
         #[arg(long)]
         pid: u32,
-        /// What holds for both ends.
+        /// Options that both kinds of warden take.
         #[command(flatten)]
         common: WardenCommon,
     },
-    /// Trace the body: reads an `Offer` frame from standard input, answers an `Accept` frame on standard output,
-    /// then lives on its socket
+    /// Run a guest warden, which traces the bodies. It reads an `Offer` frame from standard input, writes an `Accept`
+    /// frame to standard output, and then serves its control socket
     Guest {
-        /// What holds for both ends.
+        /// Options that both kinds of warden take.
         #[command(flatten)]
         common: WardenCommon,
     },
 }
 
-/// What a warden of either side is told by its agent.
+/// The settings that an agent passes to either kind of warden.
 #[derive(Clone, Debug, Args)]
 pub struct WardenCommon {
-    /// Where it listens for its agent: a file of the run directory's `wardens`
+    /// Path of the control socket for the agent, in `wardens` below the run directory
     #[arg(long, value_name = "PATH")]
     pub control: PathBuf,
-    /// The address of its UDP socket
+    /// IP address to bind the warden's UDP sockets to
     #[arg(long)]
     pub ip: IpAddr,
-    /// The UDP ports it may use
+    /// UDP port range that the warden may use
     #[arg(long, value_name = "A-B", default_value = config::WARDEN_PORTS)]
     pub ports: Ports,
     /// This node's name
     #[arg(long)]
     pub node_name: String,
-    /// This node's id, 64 hexadecimal digits
+    /// This node's ID, as 64 hexadecimal digits
     #[arg(long, value_name = "HEX")]
     pub node_id: NodeIdArg,
-    /// Let processes of uid 0 move
+    /// Let processes of uid 0 migrate
     #[arg(long)]
     pub allow_root: bool,
-    /// The lease of this node's families, in seconds
+    /// Lease duration for this node's families, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = config::LEASE_S)]
     pub lease: u32,
-    /// What a family from elsewhere may take of this node's memory
+    /// Memory limit for one guest family on this node
     #[arg(long, value_name = "BYTES", default_value_t = u64::MAX)]
     pub family_memory: u64,
 }
 
 impl WardenArgs {
-    /// The same in the words of whoever becomes one.
+    /// Converts the arguments to the types of the `wardens` crate.
     #[must_use]
     pub fn settings(&self) -> (Side, Settings) {
         let (side, common) = match &self.side {
@@ -85,7 +85,7 @@ impl WardenArgs {
     }
 }
 
-/// A node's id in full on a command line.
+/// A full node ID as a command-line argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeIdArg(pub NodeId);
 
@@ -94,7 +94,7 @@ impl FromStr for NodeIdArg {
 
     fn from_str(text: &str) -> Result<NodeIdArg, String> {
         let id = node_id_from_hex(text);
-        id.map(NodeIdArg).ok_or_else(|| "a node id has 64 hexadecimal digits".into())
+        id.map(NodeIdArg).ok_or_else(|| "a node ID must have 64 hexadecimal digits".into())
     }
 }
 
@@ -113,7 +113,7 @@ mod tests {
         );
         let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
         let Verb::Warden(WardenArgs { side: WardenSide::Home { pid: 7, common } }) = cli.verb else {
-            panic!("not a home warden")
+            panic!("expected the arguments of a home warden")
         };
         assert_eq!(common.node_id.0.0, [0xab; 32]);
         assert!(!common.allow_root);

@@ -1,4 +1,4 @@
-//! The agents of the nodes: how they are started, and the first node's one as a child of the keeper.
+//! Starts the agents of the dev nodes. The first node's agent is a child process of the keeper.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,8 +12,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::places::Places;
 
-/// The command line of a node's agent. Uid 0 may move and use ports: both ends are this machine. If programs
-/// are to move by load, each node has its part of the machine's processors.
+/// Returns the command line of a node's agent. Uid 0 may migrate and use ports, since all nodes are on this machine.
+/// With load balancing, `cpus` is the node's share of the machine's CPUs.
 #[must_use]
 pub(super) fn arguments(dirs: &Dirs, socket: &Path, cpus: Option<f64>) -> Vec<String> {
     let [run, state, socket] =
@@ -29,19 +29,19 @@ pub(super) fn arguments(dirs: &Dirs, socket: &Path, cpus: Option<f64>) -> Vec<St
     flags.into_iter().chain(["--port-users", "people,root"]).map(str::to_owned).chain(load).collect()
 }
 
-/// The agent of the first node, which lives in this machine's own namespaces.
+/// The agent of the first node, which runs in this machine's own namespaces.
 #[derive(Debug)]
 pub(super) struct FirstAgent {
     log: PathBuf,
-    /// None once its end was told.
+    /// `None` once its exit has been reported.
     child: Option<Child>,
 }
 
 impl FirstAgent {
-    /// Starts it.
+    /// Starts the agent.
     ///
     /// # Errors
-    /// When the program or its log cannot be opened.
+    /// If the program cannot be executed or its log cannot be opened.
     pub(super) fn start(
         program: &Path,
         places: &Places,
@@ -56,19 +56,19 @@ impl FirstAgent {
         Ok(FirstAgent { child: Some(command.current_dir("/").spawn()?), log })
     }
 
-    /// How it has ended, said once.
+    /// Returns the agent's exit status if it has exited. The status is returned only once.
     pub(super) fn ended(&mut self) -> Option<ExitStatus> {
         let status = self.child.as_mut()?.try_wait().ok().flatten()?;
         self.child = None;
         Some(status)
     }
 
-    /// The last thing it said.
+    /// Returns the last non-empty line of the agent's log.
     #[must_use]
     pub(super) fn last_words(&self) -> String {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let last = log.lines().rev().find(|line| !line.trim().is_empty());
-        last.unwrap_or("it said nothing").trim().to_owned()
+        last.unwrap_or("its log is empty").trim().to_owned()
     }
 }
 
@@ -76,13 +76,13 @@ impl Drop for FirstAgent {
     fn drop(&mut self) {
         let Some(mut child) = self.child.take() else { return };
         if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
-            // It may have ended by itself.
+            // The agent may have exited already.
             let _ = kill_process(pid, Signal::TERM);
         }
         let deadline = Instant::now() + STOP_PATIENCE;
         while matches!(child.try_wait(), Ok(None)) {
             if Instant::now() > deadline {
-                // An error means that it has just ended by itself.
+                // An error means that the agent has just exited.
                 let _ = child.kill();
                 let _ = child.wait();
                 return;

@@ -1,4 +1,4 @@
-//! The nodes of `homing dev` and their agents, as one cluster with a throw-away authority.
+//! The nodes and agents of `homing dev`, as one cluster with a throw-away CA.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io;
@@ -26,12 +26,12 @@ use crate::api::client::Client;
 use crate::api::{Request, Response};
 use crate::members::{Member, Members};
 
-/// Nodes `n1`, `n2`... whose agents know each other. Dropping it ends and removes all of it.
+/// Nodes `n1`, `n2`... whose agents know each other. Dropping the cluster stops and removes all of them.
 ///
-/// `n1` is this machine as it is; the others are namespaces.
+/// `n1` is this machine itself; the others run in namespaces.
 #[derive(Debug)]
 pub struct Cluster {
-    // In the order of destruction.
+    // Fields are listed in the order in which they must be dropped.
     first: FirstAgent,
     others: Vec<(String, Node)>,
     _uplink: Uplink,
@@ -41,18 +41,18 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Makes `count` nodes with their agents, after removing what a killed keeper may have left. With `balance` programs
-    /// move between them by load.
+    /// Creates `count` nodes with their agents, after removing what a killed keeper may have left. `balance` enables
+    /// load balancing between them.
     ///
     /// # Errors
-    /// [`ClusterError`]; nothing is left then.
+    /// [`ClusterError`]. Everything that was created is removed again.
     pub fn start(program: &Path, places: &Places, count: u8, balance: bool) -> Result<Cluster, ClusterError> {
         let cpus = balance.then(|| processors() / f64::from(count.max(1)));
         let lock = lock(places.run())?;
         remains::sweep(places).map_err(|source| ClusterError::Sweep { root: places.root(), source })?;
         let files = Files(places.clone());
         make_dir(&places.root())?;
-        // An agent that has served this machine before may have left its own directory there.
+        // This fails harmlessly if an earlier agent on this machine left its own ports directory there.
         let _ = std::os::unix::fs::symlink(places.node(&node_name(1)).ports(), places.ports());
         let switch = Switch::new()?;
         let uplink = Uplink::new(&switch)?;
@@ -93,10 +93,10 @@ impl Cluster {
         Ok(Cluster { first, others, _uplink: uplink, _switch: switch, files, _lock: lock })
     }
 
-    /// Waits until every agent is connected to every other one, and both ends of each connection say so.
+    /// Waits until every agent is connected to every other one, as reported by both ends of each connection.
     ///
     /// # Errors
-    /// [`ClusterError::AgentEnded`] or [`ClusterError::Late`].
+    /// [`ClusterError::AgentExited`] or [`ClusterError::Timeout`].
     pub async fn ready(&mut self) -> Result<(), ClusterError> {
         let deadline = Instant::now() + READY_MAX;
         loop {
@@ -126,7 +126,7 @@ impl Cluster {
         connected
     }
 
-    /// Which agents have ended since the last call, one sentence each.
+    /// Returns a message for each agent that has exited since the last call.
     pub fn ended_agents(&mut self) -> Vec<String> {
         let first = self.first.ended().map(|status| ended(&node_name(1), status));
         let others = self.others.iter().filter_map(|(name, node)| {
@@ -135,7 +135,8 @@ impl Cluster {
         first.into_iter().chain(others).collect()
     }
 
-    /// Ends the wardens of the first node, whatever they keep: those of processes that are home end by themselves.
+    /// Terminates the wardens of the first node, even if their families are away. Wardens of processes that are home
+    /// exit on their own.
     pub fn end_wardens(&self) {
         remains::end_wardens(&self.files.0.node(&node_name(1)).wardens(), WARDEN_PATIENCE);
     }
@@ -153,55 +154,55 @@ impl Drop for Cluster {
     }
 }
 
-/// The files of a cluster, which go with it.
+/// Guard that removes the cluster's files when it is dropped.
 #[derive(Debug)]
 struct Files(Places);
 
 impl Drop for Files {
     fn drop(&mut self) {
         if let Err(error) = remains::remove(&self.0) {
-            tracing::warn!(%error, "the next `homing dev` removes what is left in {}", self.0.root().display());
+            tracing::warn!(%error, "cannot remove {}; the next `homing dev` will try again", self.0.root().display());
         }
     }
 }
 
-/// Why the nodes could not be made.
+/// A failure to create the nodes.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "each text says it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum ClusterError {
     #[error("another `homing dev` is starting or stopping in {run}")]
     Locked { run: PathBuf },
-    #[error("cannot make {path}")]
+    #[error("cannot create {path}")]
     Directory { path: PathBuf, source: io::Error },
-    #[error("cannot remove what a former `homing dev` left in {root}")]
+    #[error("cannot remove what a previous `homing dev` left in {root}")]
     Sweep { root: PathBuf, source: io::Error },
-    #[error("cannot make the cluster's certificates")]
+    #[error("cannot create the cluster's certificates")]
     Identity(#[from] IdentityError),
     #[error("cannot write the state of a node")]
     State(#[from] ConfigError),
-    #[error("cannot write what the nodes agree on")]
+    #[error("cannot write the initial Raft log")]
     Log(#[from] member::PartError),
-    #[error("cannot make the nodes' network")]
+    #[error("cannot create the nodes' network")]
     Switch(#[from] SwitchError),
-    #[error("cannot join this machine to the nodes' network")]
+    #[error("cannot connect this machine to the nodes' network")]
     Uplink(#[from] UplinkError),
-    #[error("cannot make node {name}")]
+    #[error("cannot create node {name}")]
     Node { name: String, source: Box<NodeError> },
     #[error("cannot start the agent of n1")]
     Agent(#[source] io::Error),
-    #[error("the agent of n1 has ended: {said}")]
+    #[error("the agent of n1 has exited: {said}")]
     AgentEnded { said: String },
-    #[error("{up} of {count} nodes were connected to all others after {} s", READY_MAX.as_secs())]
+    #[error("only {up} of {count} nodes were connected to all others after {} s", READY_MAX.as_secs())]
     Late { up: usize, count: usize },
 }
 
-/// The processors of this machine.
+/// Returns the number of CPUs of this machine.
 fn processors() -> f64 {
     let count = thread::available_parallelism().map_or(1, std::num::NonZero::get);
     f64::from(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
-/// Locks the run directory for as long as the file is open: one cluster per directory.
+/// Locks the run directory until the returned file is closed, so that each directory has only one cluster.
 fn lock(run: &Path) -> Result<File, ClusterError> {
     let failed = |source| ClusterError::Directory { path: run.to_owned(), source };
     make_dir(run)?;
@@ -213,7 +214,7 @@ fn lock(run: &Path) -> Result<File, ClusterError> {
     }
 }
 
-/// Gives each node its certificate, its name and the others' addresses.
+/// Writes each node's certificate, its name and the other nodes' addresses.
 fn write_states(places: &Places, uplink: &Uplink, numbers: &[u8]) -> Result<(), ClusterError> {
     let now = SystemTime::now();
     let authority = Authority::create(CLUSTER, now)?;
@@ -259,7 +260,8 @@ fn write_states(places: &Places, uplink: &Uplink, numbers: &[u8]) -> Result<(), 
     Ok(())
 }
 
-/// The names of the nodes that an agent is connected to, and its own; empty if it does not answer yet.
+/// Returns the names of the nodes that an agent is connected to, including its own. The list is empty if the agent does
+/// not reply yet.
 async fn nodes_up(socket: &Path) -> Vec<String> {
     let Ok(mut client) = Client::connect(socket).await else { return Vec::new() };
     let Ok(Response::View(view)) = client.ask(&Request::View { all: false }, |_, _| {}).await else {
@@ -268,7 +270,8 @@ async fn nodes_up(socket: &Path) -> Vec<String> {
     view.nodes.iter().filter(|node| node.state == NodeState::Ok).map(|node| node.name.clone()).collect()
 }
 
-/// Makes the directory of a node. Every user must pass through it to reach the ports, so the log gets a mode of its own.
+/// Creates the directory of a node. Every user must be able to traverse it to reach the ports, so the log gets a
+/// stricter mode.
 fn make_node_dir(places: &Places, name: &str) -> Result<(), ClusterError> {
     make_dir(&places.root().join(name))?;
     let log = places.agent_log(name);
@@ -286,7 +289,7 @@ fn own_run_dir(places: &Places, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, C
     Ok(vec![(places.root(), nodes), (run, places.run().to_owned())])
 }
 
-/// Makes a directory that every user can enter, whatever the umask. One that exists keeps its mode.
+/// Creates a directory that every user can enter, regardless of the umask. An existing one keeps its mode.
 fn make_dir(path: &Path) -> Result<(), ClusterError> {
     if path.is_dir() {
         return Ok(());
@@ -297,7 +300,7 @@ fn make_dir(path: &Path) -> Result<(), ClusterError> {
 }
 
 fn ended(name: &str, how: impl std::fmt::Display) -> String {
-    format!("the agent of {name} has ended ({how}); moved programs do not notice")
+    format!("the agent of {name} has ended ({how}); migrated programs are not affected")
 }
 
 const CLUSTER: &str = "dev";

@@ -1,4 +1,4 @@
-//! The front's end of the conversation with the keeper.
+//! The frontend's connection to the keeper, the process that owns the dev nodes.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream as StdUnixStream;
@@ -17,22 +17,23 @@ use super::keeper::DEV_KEEPER_VERB;
 use super::keeper::protocol::{FromKeeper, ToKeeper};
 use super::places::Places;
 
-/// A hold on the nodes: they stay when it is dropped, and the next `homing dev` ends them.
+/// A connection that controls the dev nodes. If it is dropped, the nodes keep running until the next `homing dev` stops
+/// them.
 #[derive(Debug)]
 pub struct Hold {
     words: mpsc::Receiver<FromKeeper>,
     writer: Writer<OwnedWriteHalf>,
-    /// The keeper, if this process has started it.
+    /// The keeper process, if this process started it.
     child: Option<Child>,
 }
 
 impl Hold {
-    /// Starts a keeper that makes `count` nodes; its first word says whether it could.
+    /// Starts a keeper that creates `count` nodes. Its first message reports whether that succeeded.
     ///
     /// # Errors
     /// When the keeper cannot be started.
     pub fn start(program: &Path, places: &Places, count: u8, balance: bool) -> Result<Hold, Failure> {
-        let failed = |error| Failure::new(ExitCode::Failed, "cannot start the keeper of the nodes", error);
+        let failed = |error| Failure::new(ExitCode::Failed, "cannot start the process that supervises the nodes", error);
         let (ours, theirs) = StdUnixStream::pair().map_err(failed)?;
         ours.set_nonblocking(true).map_err(failed)?;
         let mut command = Command::new(program);
@@ -44,10 +45,10 @@ impl Hold {
         Ok(Hold { child: Some(child), ..Hold::new(UnixStream::from_std(ours).map_err(failed)?) })
     }
 
-    /// Takes over from a front that died; `None` if no keeper is there.
+    /// Takes over the keeper of a frontend that has died. Returns `None` if no keeper is running.
     ///
     /// # Errors
-    /// When another front holds the nodes, or the keeper does not answer.
+    /// If another frontend controls the nodes, or the keeper does not reply.
     pub async fn take_over(places: &Places) -> Result<Option<Hold>, Failure> {
         let Ok(stream) = UnixStream::connect(places.keeper_socket()).await else { return Ok(None) };
         let mut hold = Hold::new(stream);
@@ -55,33 +56,33 @@ impl Hold {
         match timeout(STOP_MAX, hold.hear()).await {
             Ok(Some(FromKeeper::Orphaned)) => Ok(Some(hold)),
             Ok(Some(FromKeeper::Held { by })) => {
-                let why = format!("`homing dev` runs already, as process {by}");
-                let next = format!("use its nodes (homing nodes), or end it first (kill {by})");
+                let why = format!("`homing dev` is already running, as process {by}");
+                let next = format!("use its nodes (homing nodes), or stop it first (kill {by})");
                 Err(Failure::new(ExitCode::Failed, what, why).next(next))
             }
-            // It was about to end, and has.
+            // The keeper was shutting down and has now exited.
             Ok(_) => Ok(None),
             Err(_) => {
-                let why = format!("a former one is there and says nothing for {} s", STOP_MAX.as_secs());
-                let next = "see which process it is, with ps -C homing, and end it";
+                let why = format!("the supervisor process of a previous `homing dev` has not replied for {} s", STOP_MAX.as_secs());
+                let next = "find that process with `ps -C homing`, and kill it";
                 Err(Failure::new(ExitCode::Failed, what, why).next(next))
             }
         }
     }
 
-    /// The keeper's next word; `None` once it is gone. Nothing is lost when the caller stops waiting.
+    /// Receives the keeper's next message, or `None` once it has exited. This method is cancel safe.
     pub async fn hear(&mut self) -> Option<FromKeeper> {
         self.words.recv().await
     }
 
-    /// Lets the keeper bring every process home and end everything; `say` hears what it says of that.
+    /// Has the keeper bring every process home and stop all nodes. Its progress messages are passed to `on_message`.
     ///
     /// # Errors
-    /// When it does not, or not in time.
+    /// If the keeper dies or does not finish in time.
     pub async fn stop(mut self, mut say: impl FnMut(&str)) -> Result<(), Failure> {
-        let what = "cannot end the nodes";
+        let what = "cannot stop the nodes";
         let stopping = async {
-            // A keeper that is gone is noticed by the answer that does not come.
+            // If the keeper is gone, `recv` below returns `None`.
             let _ = self.writer.send(&ToKeeper::Stop, &[]).await;
             loop {
                 match self.hear().await {
@@ -93,12 +94,12 @@ impl Hold {
             }
         };
         let stopped = timeout(STOP_MAX, stopping).await.unwrap_or_else(|_| {
-            let why = format!("they have not ended for {} s", STOP_MAX.as_secs());
+            let why = format!("the nodes are still running after {} s", STOP_MAX.as_secs());
             Err(Failure::new(ExitCode::UnderWay, what, why)
-                .next("they may still end; the next `homing dev` tells"))
+                .next("they may still stop; the next `homing dev` checks"))
         });
         if let Some(mut child) = self.child.filter(|_| stopped.is_ok()) {
-            // Its last word was its last act.
+            // The keeper exits right after its last message, so this does not block.
             let _ = child.wait();
         }
         stopped
@@ -119,15 +120,15 @@ impl Hold {
     }
 }
 
-/// The failure for a keeper that died.
+/// Returns the failure for a keeper that has died.
 #[must_use]
 pub fn gone(what: &str) -> Failure {
-    let why = "the process that keeps the nodes has ended, and the nodes with it";
-    Failure::new(ExitCode::Failed, what, why).next("start `homing dev` again: it removes what is left")
+    let why = "the process that keeps the nodes has exited, which also stopped the nodes";
+    Failure::new(ExitCode::Failed, what, why).next("start `homing dev` again: it removes the leftovers")
 }
 
-/// Words that wait for the caller; then the keeper's end of the conversation fills.
+/// Capacity of the queue of received messages. When it is full, the keeper's socket buffer fills.
 const WORDS_MAX: usize = 64;
 
-/// Longer than all that a keeper waits for when it ends.
+/// Timeout for stopping the nodes. It is longer than all of the keeper's own shutdown timeouts together.
 const STOP_MAX: Duration = Duration::from_secs(60);

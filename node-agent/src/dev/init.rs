@@ -1,9 +1,9 @@
 //! The first process of a node: the hidden verb `node-init`.
 //!
-//! Two processes. The *holder* makes the namespaces and waits; the *init* is process 1 in them: it builds the
-//! node, starts its command, adopts and reaps orphans, and tells the node's name to callers. When the starter's pipe
-//! ends, the init ends, and the kernel ends every process of its pid namespace with it. In a container the engine
-//! has made the namespaces, and there is only the init.
+//! There are two processes. The *holder* creates the namespaces and waits. The *init* is PID 1 in them: it sets up the
+//! node, starts its command, adopts and reaps orphans, and sends the node's name to TCP clients. When the pipe from the
+//! process that started the node closes, the init exits, and the kernel kills every process in its PID namespace. In a
+//! container, the engine has created the namespaces, so there is only the init.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -25,7 +25,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::root::{self, RootError};
 use super::spec::{CommandSpec, NODE_INTERFACE, NodeSpec, Report, Walls};
 
-/// Runs the verb: `spec` is its argument. What went wrong is told to the starter as [`Report::Failed`].
+/// Runs the verb with `spec` as its argument. Errors are sent to the parent process as [`Report::Failed`].
 ///
 /// Must be called before the process has a second thread.
 #[must_use]
@@ -43,7 +43,7 @@ pub fn main(spec: &str) -> ExitCode {
     result.unwrap_or_else(|error| fail(&error))
 }
 
-/// The holder: makes the namespaces and waits for the init in them.
+/// Runs the holder, which creates the namespaces and waits for the init in them.
 fn hold(spec: &NodeSpec, clock_ahead_s: i64) -> Result<ExitCode, InitError> {
     let walls = Flags::NET | Flags::MOUNT | Flags::UTS | Flags::IPC | Flags::PID | Flags::TIME;
     namespaces::unshare(walls)?;
@@ -57,7 +57,7 @@ fn hold(spec: &NodeSpec, clock_ahead_s: i64) -> Result<ExitCode, InitError> {
     Ok(if ended.success() { ExitCode::Done } else { ExitCode::Failed })
 }
 
-/// Process 1: builds the node, then serves until the starter is gone.
+/// Runs PID 1, which sets up the node and then serves until the process that started the node is gone.
 fn init(spec: &NodeSpec) -> ExitCode {
     if !wait_for_link() {
         return ExitCode::Done;
@@ -72,7 +72,7 @@ fn init(spec: &NodeSpec) -> ExitCode {
     }
 }
 
-/// False when the starter is gone before it has given the node its interface.
+/// Waits until the parent has attached the node's network interface. Returns false if the parent exits first.
 fn wait_for_link() -> bool {
     matches!(io::stdin().read(&mut [0; 1]), Ok(1))
 }
@@ -115,7 +115,7 @@ async fn serve(spec: &NodeSpec) -> Result<(), InitError> {
         match next(&mut starter, &mut children, callers.as_ref()).await {
             Event::StarterGone => return Ok(()),
             Event::ChildEnded => reap(command)?,
-            // A caller that has gone needs no answer.
+            // Ignore errors: the client may have disconnected.
             Event::Caller(mut caller) => drop(caller.write_all(spec.name.as_bytes()).await),
         }
     }
@@ -140,7 +140,7 @@ async fn listen(port: u16) -> Result<TcpListener, InitError> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|source| InitError::Listen { port, source })
 }
 
-/// Starts the command and returns its pid; it is reaped like any other child.
+/// Starts the command and returns its PID. It is reaped like any other child.
 fn start(command: &CommandSpec) -> Result<u32, InitError> {
     let failed = |source| InitError::Start { command: command.args.join(" "), source };
     let log = OpenOptions::new().create(true).append(true).open(&command.log).map_err(failed)?;
@@ -171,7 +171,8 @@ fn shell_code(status: ExitStatus) -> i32 {
     status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(1)
 }
 
-/// Nobody listens any more when this fails, and the end of standard input is on its way.
+/// Sends a report to the parent. Errors are ignored: they mean that the parent is gone, so standard input is about to
+/// close.
 fn report(report: &Report) {
     let mut line = serde_json::to_string(report).expect("a report has only strings and numbers");
     line.push('\n');
@@ -183,7 +184,7 @@ fn fail(error: &InitError) -> ExitCode {
     ExitCode::Failed
 }
 
-/// What kept the node from being made; sent to the starter as text.
+/// A failure to create the node. It is sent to the parent as text.
 #[derive(Debug, Error)]
 enum InitError {
     #[error("the argument of node-init is not a node specification")]

@@ -1,13 +1,14 @@
-//! Nodes on one machine: namespaces joined by a bridge, made without any tool.
+//! Several nodes on one machine: namespaces connected by a bridge, created without external tools.
 //!
-//! `spec` is what a node is to be, `init` its first process, `root` its files, `switch` and `uplink` the wires,
-//! `node` the handle of the one who started it. Nothing outlives that one: nodes end when their input does, the
-//! network is a namespace of one of its threads, and there is no file, no name and no daemon to find again.
+//! `spec` describes a node, `init` is its first process, `root` builds its file system, `switch` and `uplink` provide
+//! the network, and `node` is the handle of the process that started it. Nothing outlives that process: nodes exit when
+//! their standard input closes, the network namespace belongs to one of its threads, and no file, name or daemon is
+//! left behind.
 //!
-//! `homing dev` adds agents and makes a `cluster` of such nodes and of this machine. It does outlive the command in
-//! the terminal, for the sake of the processes that are away: the `keeper` holds it, the command has a `hold` on that,
-//! `places` are where either finds what the other left, `remains` is what a killed keeper leaves, and `demo` is a
-//! script whose workers spread by load.
+//! `homing dev` adds agents and forms a `cluster` of such nodes and this machine. To protect processes that are away,
+//! the cluster does outlive the command in the terminal: the `keeper` process owns it, and the command controls it
+//! through `keeper_client`. `paths` has the file locations that both use, `cleanup` removes what a killed keeper left,
+//! and `demo` is a script whose workers are load-balanced.
 
 mod agents;
 pub mod cluster;

@@ -1,4 +1,4 @@
-//! A node as its starter holds it.
+//! The handle of a dev node, held by the process that started it.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::Path;
@@ -13,9 +13,9 @@ use thiserror::Error;
 use super::spec::{NODE_INIT_VERB, NODE_INTERFACE, NodeSpec, Report};
 use super::switch::{Switch, SwitchError};
 
-/// A running node. Dropping it ends every process there and waits until they are gone.
+/// A running node. Dropping it kills all of its processes and waits until they are gone.
 ///
-/// When the process that holds it dies, however it dies, the node ends too: its input ends.
+/// If the process that holds this handle dies in any way, the node's standard input closes and the node exits too.
 #[derive(Debug)]
 pub struct Node {
     child: Child,
@@ -25,24 +25,25 @@ pub struct Node {
 }
 
 impl Node {
-    /// Makes the node that `spec` describes, in namespaces, plugged into `switch`.
+    /// Creates the node that `spec` describes, in new namespaces, and connects it to `switch`.
     ///
-    /// `homing` is the program with the verb `node-init`, in general the caller's own.
+    /// `homing` is the binary that provides the verb `node-init`, usually the caller's own.
     ///
     /// # Errors
-    /// [`NodeError`]; nothing of the node is left then.
+    /// [`NodeError`]. Nothing of the node is left behind.
     pub fn start(homing: &Path, spec: &NodeSpec, switch: &Switch) -> Result<Node, NodeError> {
         let mut command = Command::new(homing);
         command.args([NODE_INIT_VERB, &spec_argument(spec)]);
         Node::start_by(command, Ok, switch)
     }
 
-    /// Makes a node by `command`, which runs `node-init` in one way or another with its input and output passed on.
+    /// Creates a node with `command`, which must run `node-init` directly or indirectly and pass its standard input and
+    /// output through.
     ///
-    /// `locate` turns the number that the node gives to its process 1 into the number that it has here.
+    /// `locate` translates the PID that the node reports for its init process into the caller's PID namespace.
     ///
     /// # Errors
-    /// [`NodeError`]; nothing of the node is left then.
+    /// [`NodeError`]. Nothing of the node is left behind.
     pub fn start_by(
         mut command: Command,
         locate: impl FnOnce(u32) -> io::Result<u32>,
@@ -51,7 +52,7 @@ impl Node {
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(NodeError::Start)?;
         let alive = child.stdin.take();
-        let reports = Mutex::new(listen(child.stdout.take().expect("its output is a pipe")));
+        let reports = Mutex::new(listen(child.stdout.take().expect("standard output was configured as a pipe")));
         let mut node = Node { child, alive, reports, init: 0 };
         match node.expect_report()? {
             Report::Created { init } => node.init = locate(init).map_err(NodeError::Locate)?,
@@ -65,13 +66,14 @@ impl Node {
         }
     }
 
-    /// The node's process 1, as this process sees it: the owner of its namespaces under `/proc`.
+    /// Returns the PID of the node's init process in the caller's namespace. The node's namespaces are under its
+    /// `/proc` entry.
     #[must_use]
     pub fn init_pid(&self) -> u32 {
         self.init
     }
 
-    /// The exit code of the node's command, once it has ended; waits for `patience` at most.
+    /// Returns the exit code of the node's command if it exits within `timeout`.
     pub fn command_ended(&self, patience: Duration) -> Option<i32> {
         match self.next_report(patience) {
             Ok(Report::CommandEnded { code }) => Some(code),
@@ -80,7 +82,7 @@ impl Node {
     }
 
     fn say_linked(&mut self) -> io::Result<()> {
-        let alive = self.alive.as_mut().expect("taken only by drop");
+        let alive = self.alive.as_mut().expect("the pipe is taken only by drop");
         alive.write_all(b"\n")?;
         alive.flush()
     }
@@ -105,7 +107,7 @@ impl Drop for Node {
         let deadline = Instant::now() + STOP_PATIENCE;
         while matches!(self.child.try_wait(), Ok(None)) {
             if Instant::now() > deadline {
-                // The init follows its holder; an error means that the holder has just ended by itself.
+                // The init dies with its holder. An error means that the holder has just exited.
                 let _ = self.child.kill();
                 let _ = self.child.wait();
                 return;
@@ -115,33 +117,33 @@ impl Drop for Node {
     }
 }
 
-/// The argument of the verb `node-init`.
+/// Encodes `spec` as the argument of the verb `node-init`.
 #[must_use]
 pub fn spec_argument(spec: &NodeSpec) -> String {
     serde_json::to_string(spec).expect("a specification has only strings and numbers")
 }
 
-/// Why a node did not come up.
+/// A failure to start a node.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "each text says it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum NodeError {
     #[error("cannot start the node's first process")]
     Start(#[source] io::Error),
-    #[error("cannot find the node's process 1")]
+    #[error("cannot find the node's init process")]
     Locate(#[source] io::Error),
-    #[error("cannot wire the node")]
+    #[error("cannot connect the node to the network")]
     Switch(#[source] SwitchError),
-    #[error("the node could not be made: {reason}")]
+    #[error("the node could not be created: {reason}")]
     Failed { reason: String },
-    #[error("the node's first process ended without saying why")]
+    #[error("the node's first process exited without reporting an error")]
     Ended,
-    #[error("the node said nothing for {} s", START_PATIENCE.as_secs())]
+    #[error("the node sent no report for {} s", START_PATIENCE.as_secs())]
     Silent,
-    #[error("the node reported {0:?} out of turn: the program that was started is of another version")]
+    #[error("unexpected report {0:?} from the node: it runs another version of homing")]
     Protocol(Report),
 }
 
-/// Reads reports on a thread of its own, which ends with the node, so that waiting for one can have a deadline.
+/// Reads reports on a separate thread, so that waiting for one can time out. The thread exits with the node.
 fn listen(output: ChildStdout) -> Receiver<Report> {
     let (sender, reports) = mpsc::channel();
     thread::spawn(move || {

@@ -1,10 +1,10 @@
-//! Where `homing dev` keeps its things.
+//! The file locations of `homing dev`.
 
 use std::path::{Path, PathBuf};
 
 use machine::config::Dirs;
 
-/// The paths of one `homing dev`: all below the run directory, so that the next one finds them.
+/// The paths of one `homing dev`. They are all below the run directory, so that the next invocation finds them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Places {
     run: PathBuf,
@@ -12,57 +12,57 @@ pub struct Places {
 }
 
 impl Places {
-    /// Those of a run directory; `socket` is where the agent of the first node answers.
+    /// Creates the paths for a run directory. `socket` is the socket of the first node's agent.
     #[must_use]
     pub fn new(run: &Path, socket: &Path) -> Places {
         Places { run: run.to_owned(), socket: socket.to_owned() }
     }
 
-    /// The run directory.
+    /// Returns the run directory.
     #[must_use]
     pub fn run(&self) -> &Path {
         &self.run
     }
 
-    /// The socket of the first node's agent: the default one of every verb, unless flags say otherwise.
+    /// Returns the socket of the first node's agent, which every verb uses by default.
     #[must_use]
     pub fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// Everything but that socket is in here, and is removed with it.
+    /// Returns the directory that contains everything except that socket. It is removed with the cluster.
     #[must_use]
     pub fn root(&self) -> PathBuf {
         self.run.join("dev")
     }
 
-    /// A link to the ports as the first node has them, where programs look for them.
+    /// Returns the path of the symlink to the first node's ports, at the location where programs expect them.
     #[must_use]
     pub fn ports(&self) -> PathBuf {
         Dirs { state: PathBuf::new(), run: self.run.clone() }.ports()
     }
 
-    /// Where the keeper answers.
+    /// Returns the path of the keeper's socket.
     #[must_use]
     pub fn keeper_socket(&self) -> PathBuf {
         self.root().join("keeper.sock")
     }
 
-    /// The directories of a node.
+    /// Returns the state and run directories of a node.
     #[must_use]
     pub fn node(&self, name: &str) -> Dirs {
         let node = self.root().join(name);
         Dirs { state: node.join("state"), run: node.join("run") }
     }
 
-    /// What a node's agent says.
+    /// Returns the path of the log of a node's agent.
     #[must_use]
     pub fn agent_log(&self, name: &str) -> PathBuf {
         self.root().join(name).join("agent.log")
     }
 }
 
-/// The name of node `number`, from 1.
+/// Returns the name of node `number`, counting from 1.
 #[must_use]
 pub fn node_name(number: u8) -> String {
     format!("n{number}")

@@ -1,6 +1,6 @@
-//! What outlives those who started it: wardens and agents, found by their sockets.
+//! Cleans up wardens and agents that have outlived the keeper. They are found through their sockets.
 //!
-//! The kernel tells who listens at a socket, so no file with numbers of processes is needed, which might be wrong.
+//! The kernel reports which process listens on a socket, so no PID files, which could be stale, are needed.
 
 use std::fs;
 use std::io;
@@ -17,9 +17,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::places::{Places, node_name};
 use machine::group;
 
-/// Removes what a keeper left that was killed: control groups, its first agent, that node's wardens, all files.
+/// Removes what a killed keeper left: cgroups, the first node's agent and wardens, and all files.
 ///
-/// The other nodes, and all that ran in them, ended with the keeper, whose pipes they hold.
+/// The other nodes and their processes exited with the keeper, when its pipes closed.
 ///
 /// # Errors
 /// When a file cannot be removed.
@@ -37,7 +37,7 @@ pub(super) fn sweep(places: &Places) -> io::Result<()> {
     remove(places)
 }
 
-/// Ends the wardens that still listen in a node's directory, those first that end by themselves within `patience`.
+/// Terminates the wardens that still listen in a node's directory, after giving them `grace` to exit on their own.
 pub(super) fn end_wardens(directory: &Path, patience: Duration) {
     let listening = || sockets(directory).iter().filter_map(|socket| listener(socket)).collect::<Vec<u32>>();
     let deadline = Instant::now() + patience;
@@ -47,7 +47,7 @@ pub(super) fn end_wardens(directory: &Path, patience: Duration) {
     listening().into_iter().for_each(end);
 }
 
-/// Ends the relay of the first node; removes all files, and the run directory if nothing else is in it.
+/// Terminates the first node's relay and removes all files, including the run directory if it is then empty.
 ///
 /// # Errors
 /// When a file cannot be removed.
@@ -57,7 +57,7 @@ pub(super) fn remove(places: &Places) -> io::Result<()> {
         other => other,
     };
     listener(&ports::control::socket(&places.node(&node_name(1)).ports())).into_iter().for_each(end);
-    // The mounts of the other nodes end with their namespaces.
+    // The mounts of the other nodes disappear with their namespaces.
     ports::registrar::unmount_all(&places.node(&node_name(1)).ports());
     if places.ports().is_symlink() {
         fs::remove_file(places.ports())?;
@@ -68,37 +68,37 @@ pub(super) fn remove(places: &Places) -> io::Result<()> {
     if listener(places.socket()).is_none() {
         absent_is_fine(fs::remove_file(places.socket()))?;
     }
-    // Others may keep things there.
+    // This fails harmlessly if other programs keep files there.
     let _ = fs::remove_dir(places.run());
     Ok(())
 }
 
-/// The process that listens at a socket.
+/// Returns the PID of the process that listens on a socket.
 fn listener(socket: &Path) -> Option<u32> {
     let stream = UnixStream::connect(socket).ok()?;
     u32::try_from(socket_peercred(&stream).ok()?.pid.as_raw_nonzero().get()).ok()
 }
 
-/// The sockets in a node's directory of wardens.
+/// Returns the sockets in a node's warden directory.
 pub(super) fn sockets(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     entries.filter(|path| path.extension().is_some_and(|extension| extension == "sock")).collect()
 }
 
-/// True if a process was started with this path as an argument.
+/// Returns whether a process was started with this path as an argument.
 fn names(pid: u32, path: &Path) -> bool {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     line.split(|&byte| byte == 0).any(|argument| argument == path.as_os_str().as_encoded_bytes())
 }
 
-/// Asks a process to end, and makes it.
+/// Terminates a process with SIGTERM, followed by SIGKILL if necessary.
 fn end(pid: u32) {
     let Some(known) = proc::process(pid) else { return };
     let Some(id) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return };
     let is_there =
         || proc::process(pid).is_some_and(|now| now.start_ticks == known.start_ticks && !now.zombie);
     for signal in [Signal::TERM, Signal::KILL] {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = kill_process(id, signal);
         let deadline = Instant::now() + END_PATIENCE;
         while is_there() && Instant::now() < deadline {

@@ -1,4 +1,4 @@
-//! A root file system for a node: this machine's programs, and nothing else of it.
+//! A root file system for a node, which shares only this machine's programs.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -13,7 +13,7 @@ use super::spec::RootSpec;
 /// Builds the root that `spec` describes and makes it the root of this mount namespace.
 ///
 /// # Errors
-/// [`RootError`]; the mount namespace is then half done and of no use.
+/// [`RootError`]. The mount namespace is then partly set up and unusable.
 pub fn enter(spec: &RootSpec) -> Result<(), RootError> {
     let root = &spec.at;
     namespaces::mount("tmpfs", root, "mode=755")?;
@@ -35,17 +35,17 @@ pub fn enter(spec: &RootSpec) -> Result<(), RootError> {
     fs::remove_dir(former).map_err(|source| RootError::Write { path: former.to_owned(), source })
 }
 
-/// Fills the empty directory `root` with directories, the links into [`PROGRAMS`] and a copy of `/etc`: what a
-/// container image needs too.
+/// Fills the empty directory `root` with the standard directories, the symlinks into [`PROGRAMS`] and a copy of `/etc`.
+/// Container images are built the same way.
 ///
 /// # Errors
-/// [`RootError`].
+/// [`RootError`] if a file cannot be read or written.
 pub fn lay_out(root: &Path) -> Result<(), RootError> {
     for (directory, mode) in DIRECTORIES {
         make_dir(&root.join(directory), *mode)?;
     }
     for name in ["bin", "sbin", "lib", "lib32", "lib64", "libx32"] {
-        // On merged-/usr systems, which are the supported ones, these are links.
+        // These are symlinks on merged-/usr systems, which are the only supported ones.
         if let Ok(target) = fs::read_link(Path::new("/").join(name)) {
             link(&target, &root.join(name))?;
         }
@@ -53,9 +53,9 @@ pub fn lay_out(root: &Path) -> Result<(), RootError> {
     copy_tree(Path::new("/etc"), &root.join("etc"))
 }
 
-/// What could not be built.
+/// A failure to build the root file system.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "each text says it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum RootError {
     #[error("cannot mount a part of the node's root")]
     Mount(#[from] NamespaceError),
@@ -65,7 +65,7 @@ pub enum RootError {
     Write { path: PathBuf, source: io::Error },
 }
 
-/// A read-only view of a directory of this machine at the same path.
+/// Bind-mounts a directory of this machine read-only at the same path below `root`.
 fn share(directory: &Path, root: &Path) -> Result<(), RootError> {
     let at = inside(root, directory);
     fs::create_dir_all(&at).map_err(|source| RootError::Write { path: at.clone(), source })?;
@@ -73,7 +73,7 @@ fn share(directory: &Path, root: &Path) -> Result<(), RootError> {
     Ok(namespaces::make_read_only(&at)?)
 }
 
-/// The devices that any container has, with terminals, shared memory and message queues of the node's own.
+/// Creates the devices that any container has, with private terminals, shared memory and message queues.
 fn devices(root: &Path) -> Result<(), RootError> {
     let dev = root.join("dev");
     namespaces::mount("tmpfs", &dev, "mode=755")?;
@@ -125,7 +125,7 @@ fn copy_tree(from: &Path, to: &Path) -> Result<(), RootError> {
 fn make_dir(path: &Path, mode: u32) -> Result<(), RootError> {
     let failed = |source| RootError::Write { path: path.to_owned(), source };
     fs::create_dir_all(path).map_err(failed)?;
-    // Not by the mode of mkdir, which the umask cuts.
+    // Set the mode separately, because the umask applies to the mode of mkdir.
     fs::set_permissions(path, Permissions::from_mode(mode)).map_err(failed)
 }
 
@@ -137,7 +137,7 @@ fn inside(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
-/// Where this machine's programs and libraries are.
+/// The directory with this machine's programs and libraries.
 pub const PROGRAMS: &str = "/usr";
 
 const DIRECTORIES: &[(&str, u32)] = &[

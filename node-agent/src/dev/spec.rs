@@ -1,52 +1,52 @@
-//! What is said between a node's first process and the one that started it.
+//! The protocol between a node's first process and the parent that started it.
 //!
-//! The starter gives the [`NodeSpec`] on the command line. The node answers with one JSON line per [`Report`] on its
-//! standard output; it waits for one line on its standard input after [`Report::Created`], which says that its
-//! interface is there, and ends, with every process below it, when that input ends.
+//! The parent passes the [`NodeSpec`] on the command line. The node writes one JSON line per [`Report`] to its standard
+//! output. After [`Report::Created`] it waits for a line on its standard input, which means that its network interface
+//! exists. When standard input closes, the node exits with all of its processes.
 
 use std::path::PathBuf;
 
 use machine::interface::Address;
 use serde::{Deserialize, Serialize};
 
-/// A node to be made.
+/// The specification of a node to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeSpec {
-    /// Its name, which becomes its host name.
+    /// The node's name, which is also its host name.
     pub name: String,
-    /// Who makes its namespaces.
+    /// How the node's namespaces are created.
     pub walls: Walls,
-    /// The address of its interface [`NODE_INTERFACE`].
+    /// The address of the node's interface [`NODE_INTERFACE`].
     pub address: Address,
-    /// A root of its own; without one the node sees this machine's files, through mounts of its own.
+    /// A private root file system. Without one, the node sees this machine's files through its own mount namespace.
     pub root: Option<RootSpec>,
     /// Directories to bind, in this order, each from the first path to the second. Only for [`Walls::Namespaces`].
     #[serde(default)]
     pub binds: Vec<(PathBuf, PathBuf)>,
-    /// Files to write once the root is there.
+    /// Files to write once the root file system is set up.
     pub files: Vec<FileSpec>,
-    /// A TCP port of its 127.0.0.1 where it tells its name to whoever connects.
+    /// A TCP port on the node's 127.0.0.1 where it sends its name to every client.
     pub name_port: Option<u16>,
-    /// What to start there.
+    /// The command to start on the node.
     pub command: Option<CommandSpec>,
 }
 
-/// Who makes a node's namespaces.
+/// How a node's namespaces are created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Walls {
-    /// The node itself: net, mount, uts, ipc, pid and time.
+    /// The node creates its own net, mount, UTS, IPC, PID and time namespaces.
     Namespaces {
-        /// Seconds by which its monotonic and boot-time clocks are ahead of this machine's.
+        /// Seconds by which the node's monotonic and boot-time clocks are ahead of this machine's.
         clock_ahead_s: i64,
     },
-    /// A container engine, which has started it as process 1.
+    /// A container engine has created the namespaces and started the node as PID 1.
     Container,
 }
 
 /// A root file system in memory, with this machine's programs and a copy of its `/etc`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootSpec {
-    /// An empty directory to mount it on.
+    /// An empty directory to use as the mount point.
     pub at: PathBuf,
     /// Further directories of this machine, readable at the same path.
     pub shared: Vec<PathBuf>,
@@ -55,41 +55,41 @@ pub struct RootSpec {
 /// A file to be written.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileSpec {
-    /// Where; its directory exists.
+    /// Path of the file. Its directory must exist.
     pub path: PathBuf,
-    /// Its content.
+    /// Contents of the file.
     pub text: String,
 }
 
-/// A program to be started below the node's first process.
+/// A program to start as a child of the node's first process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandSpec {
     /// Program and arguments.
     pub args: Vec<String>,
-    /// Added to the environment.
+    /// Additional environment variables.
     pub env: Vec<(String, String)>,
-    /// Where its standard output and error go, at the end of the file.
+    /// File to which standard output and standard error are appended.
     pub log: PathBuf,
 }
 
-/// What a node reports.
+/// A status report from a node to its parent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
-    /// Its namespaces exist, in those of process `init` (as seen by the reporting process).
+    /// The node's namespaces exist.
     Created {
-        /// Process 1 of the node.
+        /// PID of the node's init process, as seen by the reporting process.
         init: u32,
     },
-    /// All that the specification names is done.
+    /// The node is set up as specified.
     Ready,
-    /// It could not be made.
+    /// The node could not be created.
     Failed {
-        /// What failed and why, causes included.
+        /// The error message, including its causes.
         reason: String,
     },
-    /// The command has ended.
+    /// The node's command has exited.
     CommandEnded {
-        /// As a shell shows it: the exit code, or 128 and the signal.
+        /// The status as a shell shows it: the exit code, or 128 plus the signal number.
         code: i32,
     },
 }

@@ -1,7 +1,7 @@
 //! The nodes' network: a bridge in a network namespace of its own.
 //!
-//! The namespace belongs to one thread of the process that makes the nodes, so that everything in it goes when
-//! that process does, even by SIGKILL, and this machine's packet filters never see what the nodes say to each other.
+//! The namespace belongs to one thread of the process that creates the nodes. Everything in it therefore disappears
+//! with that process, even on SIGKILL, and this machine's packet filters never see the traffic between the nodes.
 
 use std::io;
 use std::sync::mpsc;
@@ -22,7 +22,7 @@ pub struct Switch {
 }
 
 impl Switch {
-    /// Makes the bridge.
+    /// Creates the bridge.
     ///
     /// # Errors
     /// [`SwitchError`]; without root it is [`SwitchError::Namespace`].
@@ -31,7 +31,7 @@ impl Switch {
         let (plugs, requests) = mpsc::channel();
         let serve = move || match Bridge::new() {
             Ok(mut bridge) => {
-                // The maker may be gone already; then the requests end at once.
+                // If the creator is already gone, the request channel closes immediately.
                 let _ = made.send(Ok(()));
                 requests.into_iter().for_each(|plug| bridge.serve(plug));
             }
@@ -39,22 +39,23 @@ impl Switch {
         };
         let thread =
             thread::Builder::new().name("switch".into()).spawn(serve).map_err(SwitchError::Thread)?;
-        outcome.recv().expect("the thread answers before it ends")?;
+        outcome.recv().expect("the switch thread replies before it exits")?;
         Ok(Switch { plugs: Some(plugs), thread: Some(thread) })
     }
 
-    /// Gives the network namespace of process `pid` an interface of this name, wired to the bridge.
+    /// Creates an interface with this name in the network namespace of process `pid`, connected to the bridge by a veth
+    /// pair.
     ///
-    /// The wire goes when either end's namespace does.
+    /// The veth pair disappears with the namespace of either end.
     ///
     /// # Errors
-    /// [`SwitchError::Plug`]; [`SwitchError::is_taken`] tells whether the name is in use there.
+    /// [`SwitchError::Plug`]. [`SwitchError::is_name_taken`] returns whether the name is already in use there.
     pub fn plug(&self, pid: u32, interface: &str) -> Result<(), SwitchError> {
         let (answer, outcome) = mpsc::channel();
         let plug = Plug { pid, interface: interface.to_owned(), answer };
-        let plugs = self.plugs.as_ref().expect("taken only by drop");
-        plugs.send(plug).expect("the thread serves as long as the switch lives");
-        outcome.recv().expect("every plug is answered")
+        let plugs = self.plugs.as_ref().expect("the sender is taken only by drop");
+        plugs.send(plug).expect("the switch thread runs as long as the switch exists");
+        outcome.recv().expect("the switch thread replies to every request")
     }
 }
 
@@ -62,30 +63,30 @@ impl Drop for Switch {
     fn drop(&mut self) {
         drop(self.plugs.take());
         if let Some(thread) = self.thread.take() {
-            // A panic there has been printed; there is nothing more to undo.
+            // A panic in the thread has already been printed, and there is nothing else to clean up.
             let _ = thread.join();
         }
     }
 }
 
-/// What the network could not give.
+/// A failure to set up the nodes' network.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "each text says it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum SwitchError {
     #[error("cannot start the switch's thread")]
     Thread(#[source] io::Error),
-    #[error("cannot make the switch's network namespace")]
+    #[error("cannot create the switch's network namespace")]
     Namespace(#[source] NamespaceError),
-    #[error("cannot talk to the kernel about interfaces (netlink)")]
+    #[error("cannot open a netlink connection to configure interfaces")]
     Netlink(#[source] io::Error),
-    #[error("cannot make a bridge; the kernel needs the module bridge")]
+    #[error("cannot create a bridge; the kernel needs the `bridge` module")]
     Bridge(#[source] rtnetlink::Error),
-    #[error("cannot give process {pid} the interface {interface}; the kernel needs the module veth")]
+    #[error("cannot create interface {interface} for process {pid}; the kernel needs the `veth` module")]
     Plug { pid: u32, interface: String, source: rtnetlink::Error },
 }
 
 impl SwitchError {
-    /// True when an interface of that name exists already where the new one was to go.
+    /// Returns whether the target namespace already has an interface of that name.
     #[must_use]
     pub fn is_taken(&self) -> bool {
         let SwitchError::Plug { source: rtnetlink::Error::NetlinkError(message), .. } = self else {
@@ -101,7 +102,7 @@ struct Plug {
     answer: mpsc::Sender<Result<(), SwitchError>>,
 }
 
-/// Lives on the switch's thread, inside its namespace.
+/// The bridge and its netlink handle. Used only on the switch's thread, inside its namespace.
 struct Bridge {
     runtime: Runtime,
     handle: Handle,
@@ -139,18 +140,18 @@ impl Bridge {
         let near = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
             .name(format!("port{}", self.ports))
             .controller(self.index)
-            // What a node may send is up to its own end.
+            // Use the largest MTU here, so that only the node's own end limits the frame size.
             .mtu(MTU_BYTES)
             .up()
             .set_info_data(InfoData::Veth(InfoVeth::Peer(far)))
             .build();
         let result = self.runtime.block_on(self.handle.link().add(near).execute());
-        // Whoever asked may have given up; the wire goes with its namespace.
+        // The requester may have given up; the veth pair then disappears with its namespace.
         let _ = answer.send(result.map_err(|source| SwitchError::Plug { pid, interface, source }));
     }
 }
 
 const BRIDGE: &str = "switch";
 
-/// Longest frame that the network carries, without its header.
+/// MTU of the bridge ports: the largest frame, excluding its header.
 const MTU_BYTES: u32 = 9000;

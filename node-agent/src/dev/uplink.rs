@@ -11,7 +11,7 @@ use super::switch::{Switch, SwitchError};
 
 /// An interface `hm<number>v1` in this process's network namespace, at the first address of a free network.
 ///
-/// The name is claimed by making the interface, which only one process can; removed when dropped.
+/// The name is claimed by creating the interface, which only one process can do. The interface is removed on drop.
 #[derive(Debug)]
 pub struct Uplink {
     interface: String,
@@ -19,10 +19,10 @@ pub struct Uplink {
 }
 
 impl Uplink {
-    /// Claims the first free network of 10.213.0.0/16 and wires this namespace to `switch`.
+    /// Claims the first free /24 network in 10.213.0.0/16 and connects this namespace to `switch`.
     ///
     /// # Errors
-    /// [`UplinkError`].
+    /// [`UplinkError`] if no network is free or the interface cannot be set up.
     pub fn new(switch: &Switch) -> Result<Uplink, UplinkError> {
         let taken = interface::addresses().map_err(UplinkError::Interface)?;
         let is_free = |number: &u8| !taken.iter().any(|ip| ip.octets().starts_with(&[NET_A, NET_B, *number]));
@@ -42,13 +42,13 @@ impl Uplink {
         Err(UplinkError::Full)
     }
 
-    /// Its name.
+    /// Returns the name of the interface.
     #[must_use]
     pub fn interface(&self) -> &str {
         &self.interface
     }
 
-    /// The address of machine `host` in this network; this machine itself is 1.
+    /// Returns the address with host number `host` in this network. This machine itself is 1.
     #[must_use]
     pub fn address(&self, host: u8) -> Address {
         Address { ip: Ipv4Addr::new(NET_A, NET_B, self.number, host), prefix: 24 }
@@ -58,21 +58,21 @@ impl Uplink {
 impl Drop for Uplink {
     fn drop(&mut self) {
         if let Err(error) = interface::remove(&self.interface) {
-            tracing::warn!(%error, "the interface goes with this process");
+            tracing::warn!(%error, "cannot remove the uplink interface; it disappears when this process exits");
         }
     }
 }
 
-/// Why this machine did not get an end of the network.
+/// A failure to connect this machine to the nodes' network.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "each text says it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum UplinkError {
-    #[error("cannot wire this machine to the nodes' network")]
+    #[error("cannot attach this machine to the nodes' bridge")]
     Switch(#[source] SwitchError),
     #[error("cannot set up this machine's end of the nodes' network")]
     Interface(#[source] InterfaceError),
     #[error(
-        "all networks 10.213.0.0/24 to 10.213.255.0/24 are in use; remove interfaces named hm*v1 that nobody needs"
+        "all networks from 10.213.0.0/24 to 10.213.255.0/24 are in use; remove unused interfaces named hm*v1"
     )]
     Full,
 }

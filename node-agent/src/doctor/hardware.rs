@@ -1,4 +1,4 @@
-//! What the machine must have: processor, memory, clocks, directories.
+//! Checks the machine's CPU, memory, clock, cgroups and directories.
 
 use std::path::Path;
 
@@ -22,7 +22,7 @@ pub(super) fn checks(dirs: &Dirs) -> Vec<Check> {
 
 fn processor() -> Check {
     let cpu = proc::cpu();
-    let detail = format!("{} features for programs, registers of {} bytes", cpu.flags.len(), cpu.xsave_bytes);
+    let detail = format!("{} CPU features for programs, XSAVE area of {} bytes", cpu.flags.len(), cpu.xsave_bytes);
     Check::ok("processor", detail)
 }
 
@@ -31,7 +31,7 @@ fn memory(free_bytes: u64) -> Check {
     if free_bytes >= MEMORY_MIN_BYTES {
         return Check::ok("memory", detail);
     }
-    Check::note("memory", detail, "this node will refuse most bodies; stop something")
+    Check::note("memory", detail, "this node will refuse most guest processes; free some memory")
 }
 
 fn clock_source(source: &str) -> Check {
@@ -42,20 +42,20 @@ fn clock_source(source: &str) -> Check {
         slow => Check::note(
             "clock",
             format!("{slow}: reading the time costs a system call here"),
-            "see why the kernel rejected tsc: dmesg | grep -i tsc",
+            "check why the kernel rejected tsc: dmesg | grep -i tsc",
         ),
     }
 }
 
-/// Looks at the directory, or at what it would be made in.
+/// Checks that the directory is writable or, if it does not exist, its nearest existing ancestor.
 fn directory(name: &'static str, path: &Path) -> Check {
     let existing = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new("/"));
     match access(existing, Access::WRITE_OK | Access::EXEC_OK) {
-        Ok(()) => Check::ok(name, format!("{} can be written", path.display())),
+        Ok(()) => Check::ok(name, format!("{} is writable", path.display())),
         Err(error) => Check::fail(
             name,
-            format!("{} cannot be written: {error}", existing.display()),
-            "run as root, or give other directories with --run-dir and --state-dir",
+            format!("{} is not writable: {error}", existing.display()),
+            "run as root, or choose other directories with --run-dir and --state-dir",
         ),
     }
 }

@@ -1,4 +1,4 @@
-//! What the kernel must be able to do.
+//! Checks the kernel features that homing needs.
 
 use std::path::Path;
 
@@ -29,22 +29,22 @@ fn release(release: &str) -> Check {
     let install = |(major, minor)| format!("install Linux {major}.{minor} or newer");
     if version >= KERNEL_MIN {
         let mut detail =
-            format!("{release}: while memory is sent, a program waits at its first write to each page");
+            format!("{release}: during pre-copy, a program blocks on its first write to each page");
         if Limits::of_kernel(release, "").has_fixed_rseq {
-            detail.push_str("; programs with a large rseq area (glibc 2.41 on Linux 7.0) cannot come here");
+            detail.push_str("; programs with a large rseq area (glibc 2.41 on Linux 7.0) cannot migrate here");
         }
         return Check::note("kernel", detail, install(TRACKS_WRITES));
     }
-    let detail = format!("{release}: a signal would have calls of programs that are away made twice");
+    let detail = format!("{release}: a signal could make a migrated program's system call execute twice");
     Check::fail("kernel", detail, install(KERNEL_MIN))
 }
 
 fn userfaultfd(sysctl: &str) -> Check {
-    // The value does not matter to root; that the file is there tells that the kernel has the call.
+    // The value does not matter for root; the file's existence shows that the kernel has the system call.
     if sysctl.is_empty() {
         return Check::fail("userfaultfd", "not in this kernel", "use a kernel with CONFIG_USERFAULTFD");
     }
-    Check::ok("userfaultfd", "there")
+    Check::ok("userfaultfd", "available")
 }
 
 fn seccomp(actions: &str) -> Check {
@@ -53,25 +53,25 @@ fn seccomp(actions: &str) -> Check {
         .filter(|wanted| !actions.split(' ').any(|action| action == *wanted))
         .collect();
     if missing.is_empty() {
-        return Check::ok("seccomp", "user notification and traces");
+        return Check::ok("seccomp", "user notification and tracing are available");
     }
-    let detail = format!("actions are missing: {}", missing.join(", "));
+    let detail = format!("missing seccomp actions: {}", missing.join(", "));
     Check::fail(
         "seccomp",
         detail,
-        "use a kernel with CONFIG_SECCOMP_FILTER; in a container give seccomp=unconfined",
+        "use a kernel with CONFIG_SECCOMP_FILTER; run a container with seccomp=unconfined",
     )
 }
 
-/// Wardens suspend the filter of a body for the calls that they make in it, which the kernel allows to nobody who has a
-/// filter himself.
+/// Checks that this process has no seccomp filter. Wardens suspend a body's filter for the calls that they inject,
+/// which the kernel does not allow to a tracer that has a filter itself.
 fn own_filter(status: &str) -> Check {
     let mode = status.lines().find_map(|line| line.strip_prefix("Seccomp:")).map_or("0", str::trim);
     if mode == "0" {
         return Check::ok("own filter", "none");
     }
-    let fix = "in a container give seccomp=unconfined; in a unit leave out SystemCallFilter";
-    Check::fail("own filter", "this process is under a seccomp filter: bodies could not be built", fix)
+    let fix = "run a container with seccomp=unconfined; in a systemd unit, remove SystemCallFilter";
+    Check::fail("own filter", "this process is under a seccomp filter, so it cannot restore guest processes", fix)
 }
 
 fn namespaces(exists: impl Fn(&str) -> bool) -> Check {
@@ -79,7 +79,7 @@ fn namespaces(exists: impl Fn(&str) -> bool) -> Check {
     if missing.is_empty() {
         return Check::ok("namespaces", NAMESPACES.join(" "));
     }
-    let fix = "use a kernel with CONFIG_NAMESPACES and all its kinds";
+    let fix = "use a kernel with CONFIG_NAMESPACES and all namespace types";
     Check::fail("namespaces", format!("missing: {}", missing.join(", ")), fix)
 }
 
@@ -87,7 +87,7 @@ fn user_namespaces(max: &str) -> Check {
     match max.parse::<u64>() {
         Ok(0) => Check::fail(
             "user namespaces",
-            "switched off: bodies could not be kept apart",
+            "disabled, so guest processes cannot be isolated",
             "sysctl -w user.max_user_namespaces=15000",
         ),
         Ok(max) => Check::ok("user namespaces", format!("up to {max}")),
@@ -100,16 +100,16 @@ fn capabilities(status: &str) -> Check {
     let set = line.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or(0);
     let missing: Vec<&str> =
         CAPABILITIES.into_iter().filter(|(bit, _)| set & (1 << bit) == 0).map(|(_, name)| name).collect();
-    let fix = "run as root; in a container give --cap-add SYS_PTRACE --cap-add SYS_ADMIN --cap-add NET_ADMIN \
-               --cap-add SYS_NICE";
+    let fix = "run as root; run a container with --cap-add SYS_PTRACE --cap-add SYS_ADMIN --cap-add NET_ADMIN \
+     --cap-add SYS_NICE";
     if !missing.is_empty() {
         return Check::fail("capabilities", format!("missing: {}", missing.join(", ")), fix);
     }
     if set & (1 << SYS_NICE) == 0 {
-        let detail = "missing: CAP_SYS_NICE: on a full node moves wait for their turn like everybody else";
+        let detail = "missing: CAP_SYS_NICE; on a busy node, migrations get no scheduling priority";
         return Check::note("capabilities", detail, fix);
     }
-    Check::ok("capabilities", "all that wardens need")
+    Check::ok("capabilities", "all required capabilities are present")
 }
 
 fn ptrace_scope(scope: &str) -> Check {
@@ -117,31 +117,31 @@ fn ptrace_scope(scope: &str) -> Check {
         "" => Check::ok("ptrace", "not restricted"),
         "3" => Check::fail(
             "ptrace",
-            "kernel.yama.ptrace_scope is 3: nobody may trace until the next boot",
-            "set kernel.yama.ptrace_scope to 1 in /etc/sysctl.d and boot again",
+            "kernel.yama.ptrace_scope is 3: ptrace is disabled until the next boot",
+            "set kernel.yama.ptrace_scope to 1 in /etc/sysctl.d and reboot",
         ),
-        scope => Check::ok("ptrace", format!("kernel.yama.ptrace_scope is {scope}, which root may pass")),
+        scope => Check::ok("ptrace", format!("kernel.yama.ptrace_scope is {scope}, which does not restrict root")),
     }
 }
 
 fn pid_max(limits: Limits) -> Check {
-    let Some(max) = limits.pid_max else { return Check::ok("pid_max", "bodies can have any PID") };
-    let detail = format!("{max}: a body keeps its PID, so programs with a higher one cannot come here");
+    let Some(max) = limits.pid_max else { return Check::ok("pid_max", "guest processes can have any PID") };
+    let detail = format!("{max}: a migrated process keeps its PID, so programs with a higher one cannot migrate here");
     Check::note("pid_max", detail, "sysctl -w kernel.pid_max=4194304")
 }
 
-/// The first with `PAGEMAP_SCAN` and `UFFD_FEATURE_WP_ASYNC`.
+/// The first kernel version with `PAGEMAP_SCAN` and `UFFD_FEATURE_WP_ASYNC`.
 const TRACKS_WRITES: (u32, u32) = (6, 7);
 
-/// The first with `/dev/userfaultfd`. `SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV`, without which nothing goes, is there since
-/// 5.19.
+/// The oldest supported kernel, which is the first with `/dev/userfaultfd`. `SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV`,
+/// which is essential, exists since 5.19.
 const KERNEL_MIN: (u32, u32) = (6, 1);
 
 const SECCOMP_ACTIONS: [&str; 5] = ["user_notif", "trace", "errno", "kill_process", "allow"];
 
 const NAMESPACES: [&str; 8] = ["pid", "time", "net", "user", "mnt", "ipc", "uts", "cgroup"];
 
-/// Numbers of `linux/capability.h`.
+/// Required capabilities, with their numbers from `linux/capability.h`.
 const CAPABILITIES: [(u32, &str); 6] = [
     (5, "CAP_KILL"),
     (6, "CAP_SETGID"),
@@ -151,7 +151,7 @@ const CAPABILITIES: [(u32, &str); 6] = [
     (21, "CAP_SYS_ADMIN"),
 ];
 
-/// Lets agents and wardens go first.
+/// Number of `CAP_SYS_NICE`, which lets agents and wardens raise their priority.
 const SYS_NICE: u32 = 23;
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! `homing doctor`: looks at what this machine needs, and names the fix of whatever it lacks. It changes nothing.
+//! `homing doctor`: checks this machine's requirements and suggests a fix for each one that is not met. It changes
+//! nothing.
 
 use std::fs;
 use std::net::IpAddr;
@@ -13,33 +14,33 @@ mod hardware;
 mod kernel;
 mod network;
 
-/// One thing looked at.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Check {
-    /// What was looked at.
+    /// Name of the check.
     pub name: &'static str,
-    /// How it is.
+    /// Whether the check passed.
     pub state: State,
-    /// What was seen.
+    /// Description of what was observed.
     pub detail: String,
-    /// What to do; `None` if nothing needs doing or nothing can be done.
+    /// The suggested fix, or `None` if none is needed or possible.
     pub fix: Option<String>,
 }
 
-/// How a check ended.
+/// The outcome of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// As needed.
+    /// The requirement is met.
     Ok,
-    /// It works, but something is worth knowing.
+    /// Migration works, but with a limitation worth knowing.
     Note,
-    /// Moves will fail.
+    /// Migrations will fail.
     Fail,
 }
 
 impl State {
-    /// The word that tables show.
+    /// Returns the label that is shown in tables.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -50,22 +51,22 @@ impl State {
     }
 }
 
-/// Where the node is or will be.
+/// The directories and addresses that the node uses or will use.
 #[derive(Clone, Debug)]
 pub struct Installation {
-    /// Its directories.
+    /// The node's state and run directories.
     pub dirs: Dirs,
-    /// Its address; `None` if it is in no cluster yet.
+    /// The node's IP address, or `None` if it is in no cluster yet.
     pub ip: Option<IpAddr>,
     /// The agent's UDP port.
     pub agent_port: u16,
     /// The wardens' UDP ports.
     pub ports: Ports,
-    /// True if its agent runs, which then rightly holds the port.
+    /// Whether the node's agent is running, in which case its UDP port is expected to be in use.
     pub agent_runs: bool,
 }
 
-/// Makes all checks.
+/// Runs all local checks.
 #[must_use]
 pub fn examine(place: &Installation) -> Vec<Check> {
     let mut checks = kernel::checks();
@@ -74,7 +75,7 @@ pub fn examine(place: &Installation) -> Vec<Check> {
     checks
 }
 
-/// The ways to the other nodes, as the agent has found them.
+/// Returns the checks of the connectivity to other nodes, based on the agent's probes.
 #[must_use]
 pub fn others(passages: &Option<Passages>) -> Vec<Check> {
     passages.iter().flat_map(network::others).collect()
@@ -94,7 +95,7 @@ impl Check {
     }
 }
 
-/// A file's text without blanks around it; empty if it cannot be read.
+/// Reads a file and trims whitespace. Returns an empty string if it cannot be read.
 fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }
@@ -117,6 +118,6 @@ mod tests {
         }
         let mut names: Vec<_> = checks.iter().map(|check| check.name).collect();
         names.dedup();
-        assert_eq!(names.len(), checks.len(), "each check has its own name");
+        assert_eq!(names.len(), checks.len(), "check names should be unique");
     }
 }

@@ -1,4 +1,4 @@
-//! What the network must let through.
+//! Checks the network: interfaces, UDP ports, socket buffers and connectivity.
 
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
@@ -18,7 +18,7 @@ pub(super) fn checks(place: &Installation) -> Vec<Check> {
     ]
 }
 
-/// Interfaces besides loopback, with their MTU in bytes.
+/// Returns the interfaces other than loopback, with their MTU in bytes.
 fn mtus() -> Vec<(String, u32)> {
     let entries = fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
     let mut mtus: Vec<(String, u32)> = entries
@@ -41,7 +41,7 @@ fn interfaces(mtus: &[(String, u32)]) -> Check {
         Some((name, mtu)) => Check::note(
             "interfaces",
             format!("{name} has an MTU of {mtu}: QUIC needs {MTU_MIN}"),
-            format!("ip link set {name} mtu 1500, unless nodes are not reached through it"),
+            format!("ip link set {name} mtu 1500, unless no node is reached through this interface"),
         ),
         None => Check::ok("interfaces", format!("MTU: {}", list.join(", "))),
     }
@@ -54,7 +54,7 @@ fn agent_port(ip: IpAddr, port: u16, agent_runs: bool) -> Check {
         Err(error) => Check::fail(
             "agent port",
             format!("UDP {ip}:{port}: {error}"),
-            "see who holds it (ss -ulpn), or give another one with --listen",
+            "check what is using it (ss -ulpn), or choose another UDP port with --listen",
         ),
     }
 }
@@ -66,23 +66,23 @@ fn warden_ports(ip: IpAddr, ports: &Ports) -> Check {
     if free > 0 {
         return Check::ok("warden ports", detail);
     }
-    Check::fail("warden ports", detail, "see who holds them (ss -ulpn), or give another range with --ports")
+    Check::fail("warden ports", detail, "check what is using them (ss -ulpn), or choose another range with --ports")
 }
 
-/// What gets through to the other nodes.
+/// Returns the checks of this node's advertised address and of its connectivity to the other nodes.
 pub(super) fn others(passages: &Passages) -> Vec<Check> {
     let Passages { told, seen_at, ports, nodes } = passages;
     let address = match seen_at {
         Some((node, ip)) => Check::note(
             "address",
-            format!("others are told {told}, but {node} sees this machine at {ip}"),
+            format!("this node advertises {told}, but {node} sees this machine at {ip}"),
             format!(
-                "if a router is between them, have it forward UDP {} and {ports} to this machine, and start the agent with \
-                 --announce {ip}",
+                "if there is a NAT router between them, forward UDP {} and {ports} to this machine, \
+                 and start the agent with --announce {ip}",
                 told.port()
             ),
         ),
-        None => Check::ok("address", format!("others are told {told}")),
+        None => Check::ok("address", format!("this node advertises {told}")),
     };
     let named = |wanted: fn(&Passage) -> bool| {
         let names: Vec<&str> =
@@ -92,9 +92,9 @@ pub(super) fn others(passages: &Passages) -> Vec<Check> {
     let ways = if let Some(names) = named(|passage| *passage == Passage::Shut) {
         Check::fail(
             "ways",
-            format!("the wardens' ports of {names} are not reached from here: nothing can move there"),
+            format!("the wardens' UDP ports of {names} are not reachable from here: nothing can migrate there"),
             format!(
-                "let UDP {ports} through between the machines in both directions, besides {}",
+                "let UDP {ports} through between the machines in both directions, in addition to {}",
                 told.port()
             ),
         )
@@ -107,7 +107,8 @@ pub(super) fn others(passages: &Passages) -> Vec<Check> {
             "ways",
             format!("{names}: {}", reasons.take(1).collect::<String>()),
             format!(
-                "see whether its agent runs; between the machines UDP {} and {ports} must get through",
+                "check that the node's agent is running, and that UDP {} and {ports} get through \
+                 between the machines",
                 told.port()
             ),
         )
@@ -115,7 +116,7 @@ pub(super) fn others(passages: &Passages) -> Vec<Check> {
         let open = named(|passage| *passage == Passage::Open)
             .map_or_else(String::new, |names| format!("agents and wardens get through to {names}"));
         let unknown = named(|passage| *passage == Passage::Unknown).map_or_else(String::new, |names| {
-            format!("{names} cannot be asked, being of an earlier version")
+            format!("{names} cannot be probed, because of an older homing version")
         });
         let parts =
             [open, unknown].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ");
@@ -131,15 +132,15 @@ fn buffers(rmem_max: &str, wmem_max: &str) -> Check {
         return Check::ok("socket buffers", detail);
     }
     let fix = format!("sysctl -w net.core.rmem_max={BUFFER_BYTES} net.core.wmem_max={BUFFER_BYTES}");
-    Check::note("socket buffers", format!("{detail}: moves are slower"), fix)
+    Check::note("socket buffers", format!("{detail}: migrations are slower"), fix)
 }
 
-/// What IPv6, and so QUIC's smallest packet with room to spare, asks of a link.
+/// The minimum link MTU of IPv6, which also fits QUIC's minimum packet size with some margin.
 const MTU_MIN: u32 = 1280;
 
 const PORTS_TRIED_MAX: usize = 50;
 
-/// What bulk transfers want.
+/// Socket buffer size that bulk transfers need for full speed.
 const BUFFER_BYTES: u64 = 4 << 20;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What a mover is told, and what it wants done.
+//! The inputs and outputs of the `Mover` state machine.
 
 use machine::exit::Failure;
 use wardens::control::{Accept, FromWarden, MoveReport, Offer, ToWarden};
@@ -6,79 +6,79 @@ use wardens::control::{Accept, FromWarden, MoveReport, Offer, ToWarden};
 use super::place::Refusal;
 use crate::api::Plan;
 
-/// What is to be moved where.
+/// A command to migrate a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Order {
     /// The pid at home.
     pub pid: u32,
     /// The home node.
     pub home: String,
-    /// Where the body is.
+    /// The node where the body currently runs.
     pub from: String,
-    /// Where it shall go; equal to `home` for a recall.
+    /// The destination node; equal to `home` for a recall.
     pub to: String,
-    /// Only find out whether it would work.
+    /// Whether to only check that the migration would work.
     pub dry_run: bool,
 }
 
-/// What happened outside.
+/// An input to the mover.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// The warden of the process can be asked.
+    /// The home warden of the process is connected.
     WardenFound,
-    /// The warden says something.
+    /// The home warden has sent a message.
     WardenSaid(FromWarden),
     /// The warden could not be started or reached, or its socket closed.
     WardenLost(String),
-    /// The warden is lost or has refused, and the process has ended.
+    /// The warden was lost or has refused, and the process has exited.
     ProcessEnded,
-    /// The target's agent started a warden of its own.
+    /// The target's agent has started a guest warden.
     Placed(Accept),
-    /// The target's agent answered a dry run, or will not take the body.
+    /// The target's agent has replied to a dry run, or has refused the family.
     Checked(Vec<Refusal>),
     /// Time has passed.
     Tick,
 }
 
-/// What is to be done outside.
+/// An action that the agent must perform for the mover.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Start the home warden, or find the one that already keeps the process.
+    /// Start the home warden, or connect to the one that already manages the process.
     FindWarden,
-    /// Say this to the home warden.
+    /// Send this message to the home warden.
     Tell(ToWarden),
-    /// Ask the agent of `node` for a warden.
+    /// Ask the agent of `node` to start a guest warden.
     Place {
-        /// The target.
+        /// Name of the target node.
         node: String,
-        /// What it is to hold.
+        /// Description of the family that the target is to host.
         offer: Box<Offer>,
     },
-    /// Ask the agent of `node` whether it would take the body.
+    /// Ask the agent of `node` whether it would accept the family.
     Check {
-        /// The target.
+        /// Name of the target node.
         node: String,
-        /// What it would hold.
+        /// Description of the family that the target would host.
         offer: Box<Offer>,
     },
-    /// Tell whoever waits.
+    /// Report progress to the waiting client.
     Progress {
         /// Pre-copy round, from 1; 0 before the first.
         round: u32,
         /// Bytes sent so far.
         bytes_sent: u64,
     },
-    /// Tell whoever waits that it is over.
+    /// Report the outcome to the waiting client.
     Finish(Outcome),
 }
 
-/// How a move ended.
+/// The outcome of a migration.
 #[derive(Clone, Debug)]
 pub enum Outcome {
-    /// The body runs there.
+    /// The body now runs at the destination.
     Moved(MoveReport),
-    /// It could.
+    /// The dry run found that the migration is possible.
     Possible(Plan),
-    /// The program goes on where it was.
+    /// The migration failed or was refused. Unless the failure says otherwise, the program continues where it was.
     Failed(Failure),
 }

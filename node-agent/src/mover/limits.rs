@@ -1,4 +1,5 @@
-//! Limits of a node's kernel and version that an offer has no field for. Each node publishes its own, and home compares.
+//! Limits of a node's kernel and homing version that an offer has no field for. Each node advertises its own, and home
+//! compares them with the family's requirements.
 
 use migration::procfs;
 use transport::Facts;
@@ -6,26 +7,26 @@ use wardens::control::{Needs, Requirements};
 
 use super::Refusal;
 
-/// The limits of a node's kernel and version.
+/// The limits of a node's kernel and homing version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Bodies cannot have this ID or a higher one.
+    /// Guest processes and threads must have IDs below this value.
     pub pid_max: Option<u32>,
-    /// Its kernel takes rseq areas of the original 32 bytes alone, as before Linux 6.3.
+    /// Whether the kernel accepts only rseq areas of the original 32 bytes, as before Linux 6.3.
     pub has_fixed_rseq: bool,
-    /// The node takes the image of a family only as one message.
+    /// Whether the node accepts a family's image only as a single message.
     pub has_small_images: bool,
 }
 
 impl Limits {
-    /// Returns those of this node.
+    /// Returns the limits of this node.
     #[must_use]
     pub fn own() -> Limits {
         let read = |name| procfs::text(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
         Limits::of_kernel(&read("osrelease"), &read("pid_max"))
     }
 
-    /// Returns those of a node with this kernel release and `kernel.pid_max`.
+    /// Returns the limits of a node with this kernel release and `kernel.pid_max`.
     #[must_use]
     pub fn of_kernel(release: &str, pid_max: &str) -> Limits {
         let mut numbers =
@@ -36,7 +37,7 @@ impl Limits {
         Limits { pid_max, has_fixed_rseq: version < EXTENSIBLE_RSEQ, has_small_images: false }
     }
 
-    /// Returns those that another node has published.
+    /// Reads the limits that another node has advertised in its capabilities.
     #[must_use]
     pub fn published(facts: &Facts) -> Limits {
         Limits {
@@ -46,7 +47,7 @@ impl Limits {
         }
     }
 
-    /// Adds them to a node's facts.
+    /// Adds the limits to a node's capabilities.
     #[must_use]
     pub fn publish(self, facts: Facts) -> Facts {
         facts
@@ -55,13 +56,13 @@ impl Limits {
             .with(LARGE_IMAGES, &!self.has_small_images)
     }
 
-    /// Returns whether [`Limits::check`] looks at the requirements.
+    /// Returns whether [`Limits::check`] needs the family's kernel requirements.
     #[must_use]
     pub fn restrict_kernel(self) -> bool {
         self.pid_max.is_some() || self.has_fixed_rseq
     }
 
-    /// Returns why the node cannot hold a family.
+    /// Returns the reasons why the node cannot host a family.
     #[must_use]
     pub fn check(self, needs: &Needs, Requirements { highest_id, rseq_bytes }: Requirements) -> Vec<Refusal> {
         let mut refusals = Vec::new();
@@ -95,7 +96,8 @@ const PID_MAX: &str = "pid-max";
 const FIXED_RSEQ: &str = "fixed-rseq";
 const LARGE_IMAGES: &str = "large-images";
 
-/// The highest `kernel.pid_max`. From Linux 6.14 on each new PID namespace has it, whatever the machine's is.
+/// The highest possible `kernel.pid_max`. Since Linux 6.14, each new PID namespace has this limit, regardless of the
+/// machine's.
 const PID_MAX_LIMIT: u32 = 1 << 22;
 const PID_MAX_PER_NAMESPACE: (u32, u32) = (6, 14);
 
@@ -103,7 +105,8 @@ const EXTENSIBLE_RSEQ: (u32, u32) = (6, 3);
 const ORIGINAL_RSEQ_BYTES: u32 = 32;
 const AT_RSEQ_FEATURE_SIZE: u64 = 27;
 
-/// What each thread adds to an image beside its XSAVE area: registers, and its stack with a guard page.
+/// Bytes that each thread adds to an image besides its XSAVE area: its registers, and the mappings of its stack and
+/// guard page.
 const THREAD_BYTES: u64 = 400;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! One move as home's agent drives it: a state machine without clock or socket.
+//! One migration as the home's agent drives it: a state machine without clocks or sockets.
 //!
 //! ```text
 //!                 Find          Prepare           Place             Move
@@ -8,8 +8,8 @@
 //!     └──────────────────────▶    [over]           [over]            [over]
 //! ```
 //!
-//! Nothing is frozen before `Moving`, so up to there any answer that stays out ends the move without a trace.
-//! Afterwards home's warden alone knows the outcome: the mover only waits for its word.
+//! Nothing is frozen before `Moving`, so until then a missing reply aborts the migration without side effects. After
+//! that, only the home warden knows the outcome, and the mover just waits for its report.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub mod place;
 pub use event::{Action, Event, Order, Outcome};
 pub use place::Refusal;
 
-/// One move from order to outcome.
+/// The state of one migration, from the command to its outcome.
 #[derive(Debug)]
 pub struct Mover {
     order: Order,
@@ -36,20 +36,20 @@ pub struct Mover {
 
 #[derive(Debug)]
 enum State {
-    /// The warden is being started.
+    /// The home warden is being started.
     Finding,
-    /// It looks at the process.
+    /// The home warden is inspecting the process.
     Preparing,
-    /// The target's agent looks at the offer.
+    /// The target's agent is checking the offer.
     Placing { plan: Plan },
-    /// The wardens do it between themselves.
+    /// The two wardens are performing the migration.
     Moving,
-    /// The outcome is told.
+    /// The outcome has been reported.
     Over,
 }
 
 impl Mover {
-    /// Begins; times are since any fixed instant.
+    /// Starts a migration. `now` and all later times are measured from any fixed instant.
     #[must_use]
     pub fn begin(order: Order, now: Duration) -> (Mover, Vec<Action>) {
         let state = State::Finding;
@@ -57,31 +57,31 @@ impl Mover {
         (mover, vec![Action::FindWarden])
     }
 
-    /// What it was told to do.
+    /// Returns the command that the mover is executing.
     #[must_use]
     pub fn order(&self) -> &Order {
         &self.order
     }
 
-    /// True once the outcome was told.
+    /// Returns whether the outcome has been reported.
     #[must_use]
     pub fn is_over(&self) -> bool {
         matches!(self.state, State::Over)
     }
 
-    /// True if the target did not take it; other nodes may.
+    /// Returns whether the target refused the family, in which case another node may accept it.
     #[must_use]
     pub fn is_refused_by_target(&self) -> bool {
         self.is_refused_by_target
     }
 
-    /// When to send a `Tick` if nothing else happens before.
+    /// Returns when to send a `Tick` if no other event occurs first.
     #[must_use]
     pub fn deadline(&self) -> Duration {
         self.deadline
     }
 
-    /// Takes in what happened and says what to do; the only place where a move's state changes.
+    /// Handles an event and returns the actions to perform. This is the only place where a migration's state changes.
     pub fn step(&mut self, now: Duration, event: Event) -> Vec<Action> {
         if let Event::WardenLost(reason) = event {
             return self.on_warden_lost(&reason);
@@ -93,11 +93,11 @@ impl Mover {
             (State::Over, _) => Vec::new(),
             (State::Moving, Event::ProcessEnded) => {
                 let reason = format!("process {} has ended during the move", self.order.pid);
-                self.fail(ExitCode::Failed, vec![reason], "see what became of it: homing events")
+                self.fail(ExitCode::Failed, vec![reason], "check what happened to the process: homing events")
             }
             (_, Event::ProcessEnded) => {
                 let reason = format!("process {} has ended", self.order.pid);
-                self.fail(ExitCode::NotFound, vec![reason], "list what there is: homing ps --all")
+                self.fail(ExitCode::NotFound, vec![reason], "list all processes: homing ps --all")
             }
             (State::Preparing, Event::WardenSaid(FromWarden::Progress { .. })) => {
                 self.state = State::Preparing;
@@ -123,7 +123,7 @@ impl Mover {
             (state, Event::WardenSaid(FromWarden::Failed { reason, goes_on })) => {
                 self.on_trouble(&state, &reason, goes_on)
             }
-            // What comes late or twice belongs to a step that is over.
+            // Ignore late or duplicate events, which belong to a step that has finished.
             (state, _) => {
                 self.state = state;
                 Vec::new()
@@ -159,7 +159,7 @@ impl Mover {
     fn on_checked(&mut self, plan: Plan, refusals: &[Refusal]) -> Vec<Action> {
         match refusals.first() {
             None if self.order.dry_run => vec![Action::Finish(Outcome::Possible(plan))],
-            None => self.fail(ExitCode::Failed, vec!["the node answered without a warden"], ""),
+            None => self.fail(ExitCode::Failed, vec!["the target node replied without starting a warden"], ""),
             Some(first) => {
                 self.is_refused_by_target = true;
                 let next = first.reason().fix.unwrap_or_default();
@@ -196,27 +196,27 @@ impl Mover {
 
     fn on_trouble(&mut self, state: &State, reason: &str, goes_on: bool) -> Vec<Action> {
         let phase = match state {
-            State::Finding | State::Preparing => "while looking at the process",
+            State::Finding | State::Preparing => "while inspecting the process",
             State::Placing { .. } => "while waiting for the target",
             State::Moving | State::Over => "during the move",
         };
         let reason = format!("{phase}: {reason}");
         if !goes_on {
-            return self.fail(ExitCode::Failed, vec![reason], "see what became of it: homing ps");
+            return self.fail(ExitCode::Failed, vec![reason], "check what happened to the process: homing ps");
         }
-        let reason = format!("{reason}; the program goes on at {}", self.order.from);
-        self.fail(ExitCode::Failed, vec![reason], "try again, or ask `homing why`")
+        let reason = format!("{reason}; the program continues at {}", self.order.from);
+        self.fail(ExitCode::Failed, vec![reason], "try again, or run `homing why`")
     }
 
     fn on_warden_lost(&mut self, reason: &str) -> Vec<Action> {
         match std::mem::replace(&mut self.state, State::Over) {
             State::Over => Vec::new(),
             State::Moving => {
-                let reason = format!("its home warden ended during the move: {reason}");
-                self.fail(ExitCode::Failed, vec![reason], "see where it is: homing ps")
+                let reason = format!("its home warden exited during the move: {reason}");
+                self.fail(ExitCode::Failed, vec![reason], "check where the process is: homing ps")
             }
             _ => {
-                let reason = format!("its home warden at {} is not there: {reason}", self.order.home);
+                let reason = format!("its home warden at {} is not available: {reason}", self.order.home);
                 self.fail(ExitCode::Failed, vec![reason], "homing doctor")
             }
         }
@@ -228,19 +228,19 @@ impl Mover {
             State::Over => return Vec::new(),
             State::Finding | State::Preparing => {
                 let limit = PREPARE_MAX.as_secs();
-                (ExitCode::Failed, format!("its home warden at {home} gave no answer for {limit} s"))
+                (ExitCode::Failed, format!("its home warden at {home} did not reply within {limit} s"))
             }
             State::Placing { .. } => {
                 self.is_refused_by_target = true;
                 let limit = PLACE_MAX.as_secs();
-                (ExitCode::Refused, format!("{} gave no answer for {limit} s", self.order.to))
+                (ExitCode::Refused, format!("{} did not answer within {limit} s", self.order.to))
             }
             State::Moving => {
                 let limit = SILENCE_MAX.as_secs();
-                (ExitCode::UnderWay, format!("no word of its home warden at {home} for {limit} s"))
+                (ExitCode::UnderWay, format!("no reply from its home warden at {home} for {limit} s"))
             }
         };
-        self.fail(code, vec![reason], "see where it is: homing ps")
+        self.fail(code, vec![reason], "check where the process is: homing ps")
     }
 
     fn fail<T: Into<String>>(&self, code: ExitCode, why: Vec<T>, next: &str) -> Vec<Action> {
@@ -252,13 +252,14 @@ impl Mover {
     }
 }
 
-/// Time for finding the warden and for its look at the process, or until its next report of progress.
+/// Timeout for starting the home warden and for its inspection of the process. Each progress report restarts it.
 pub const PREPARE_MAX: Duration = Duration::from_secs(5);
 
-/// Time for the target's answer, which includes the start of its warden.
+/// Timeout for the target's reply, which includes starting its guest warden.
 pub const PLACE_MAX: Duration = Duration::from_secs(5);
 
-/// Silence of the warden during a move after which nobody waits any longer; the move itself is not ended by it.
+/// How long the warden may stay silent during a migration before the mover stops waiting. The migration itself is not
+/// cancelled.
 pub const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

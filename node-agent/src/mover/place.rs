@@ -1,4 +1,4 @@
-//! Whether a node takes a body: asked before anything is frozen.
+//! Admission check: whether a node accepts a family. It runs before anything is frozen.
 
 use machine::exit::ExitCode;
 use machine::proc::mib;
@@ -10,44 +10,45 @@ use wardens::control::Needs;
 
 use crate::api::Reason;
 
-/// What a node has for bodies.
+/// The resources that a node has for guest processes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capacity {
-    /// Its processor.
+    /// The features of the node's CPU.
     pub cpu: CpuNeeds,
-    /// Memory that programs could still get, in bytes.
+    /// Available memory, in bytes.
     pub memory_free_bytes: u64,
-    /// Families that it holds already.
+    /// Number of guest families that the node already hosts.
     pub families: usize,
-    /// Whether it takes processes of uid 0.
+    /// Whether the node accepts processes of uid 0.
     pub allow_root: bool,
 }
 
-/// What a node keeps back from guests, as its agent was told.
+/// The resources that a node withholds from guest processes, as configured for its agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reserve {
-    /// Processor features that it does not offer, as in `/proc/cpuinfo`.
+    /// CPU features that the node does not offer, named as in `/proc/cpuinfo`.
     pub cpu_flags: Vec<String>,
-    /// What bodies may have in all, in bytes; without it, all that is free.
+    /// Total memory that guest processes may use, in bytes. `None` allows all free memory.
     pub guest_memory_bytes: Option<u64>,
 }
 
 impl Reserve {
-    /// What is left of `all` for one more body where bodies have `guests_bytes` already.
+    /// Returns the part of `total` that is available to one more family, given that guest processes already use
+    /// `guests_bytes`.
     #[must_use]
     pub fn offered(&self, mut all: Capacity, guests_bytes: u64) -> Capacity {
         all.cpu.flags.retain(|flag| !self.cpu_flags.contains(flag));
         if let Some(limit_bytes) = self.guest_memory_bytes {
             let left_bytes = limit_bytes.saturating_sub(guests_bytes);
-            // What a body needs besides its own memory is not a guest's.
+            // The overhead of hosting a family does not count against the limit for guest processes.
             let offered_bytes = left_bytes.saturating_add(MEMORY_SPARE_BYTES);
             all.memory_free_bytes = all.memory_free_bytes.min(offered_bytes);
         }
         all
     }
 
-    /// What one family may take at most of a machine with so much memory: all that guests may have, or as much as leaves
-    /// the machine's own programs something.
+    /// Returns the memory limit for one family on a machine with `machine_bytes`: the configured limit for all guest
+    /// processes, or 90 % of the machine so that its own programs keep some.
     #[must_use]
     pub fn family_bytes(&self, machine_bytes: u64) -> u64 {
         let of_guests = self.guest_memory_bytes.map(|bytes| bytes.saturating_add(MEMORY_SPARE_BYTES));
@@ -55,7 +56,7 @@ impl Reserve {
     }
 }
 
-/// Compares what a body needs with what a node has; empty if the node takes it.
+/// Compares a family's needs with a node's capacity. Returns the reasons to refuse it, or none if the node accepts it.
 #[must_use]
 pub fn check(needs: &Needs, capacity: &Capacity) -> Vec<Refusal> {
     let mut refusals = Vec::new();
@@ -82,89 +83,90 @@ pub fn check(needs: &Needs, capacity: &Capacity) -> Vec<Refusal> {
     refusals
 }
 
-/// Why a node does not take a body.
+/// A reason why a node does not accept a family.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Refusal {
     /// Only its home may offer a process.
     #[error("the offer does not come from the home of the process")]
     NotHome,
     /// The process belongs to uid 0.
-    #[error("it takes no processes of uid 0")]
+    #[error("the node accepts no processes of uid 0")]
     Root,
-    /// Instructions are missing.
-    #[error("its processor lacks {}", cpu::in_short(missing))]
+    /// The node's CPU lacks features that the program may use.
+    #[error("the node's CPU lacks {}", cpu::in_short(missing))]
     CpuFlags {
-        /// As in `/proc/cpuinfo`.
+        /// The missing features, named as in `/proc/cpuinfo`.
         missing: Vec<String>,
     },
-    /// Register state has no place.
-    #[error("its processor lacks registers that the program may use: {}", cpu::state_names(*components))]
+    /// The node's CPU lacks XSAVE state components that the program may use.
+    #[error("the node's CPU lacks registers that the program may use: {}", cpu::state_names(*components))]
     CpuState {
-        /// Bits of XCR0.
+        /// The missing components, as bits of XCR0.
         components: u64,
     },
-    /// Register state is too large for a node of an older version.
-    #[error("its XSAVE area holds {has_bytes} bytes, the program's has {needs_bytes}")]
+    /// The program's XSAVE area is too large for a node that runs an older version.
+    #[error("the node's XSAVE area holds {has_bytes} bytes, the program's has {needs_bytes}")]
     CpuStateSize {
-        /// Of the program.
+        /// Size of the program's XSAVE area.
         needs_bytes: u32,
-        /// Of the node.
+        /// Size of the node's XSAVE area.
         has_bytes: u32,
     },
-    /// Too little memory.
-    #[error("it has {} free, the program needs {}", mib(*free_bytes), mib(*needs_bytes))]
+    /// The node has too little free memory.
+    #[error("the node has {} free, the program needs {}", mib(*free_bytes), mib(*needs_bytes))]
     Memory {
-        /// With something to spare.
+        /// Memory that the family needs, including overhead.
         needs_bytes: u64,
-        /// What is left.
+        /// Memory that the node has available.
         free_bytes: u64,
     },
-    /// It is full.
-    #[error("it holds {FAMILIES_MAX} families, its limit")]
+    /// The node already hosts the maximum number of families.
+    #[error("the node already hosts its maximum of {FAMILIES_MAX} families")]
     Families,
-    /// The family is too large.
-    #[error("the program has {threads} threads, more than the {THREADS_MAX} that may move")]
+    /// The family has too many threads.
+    #[error("the program has {threads} threads, more than the {THREADS_MAX} that can migrate")]
     Threads {
-        /// The number of its threads.
+        /// Number of threads in the family.
         threads: u32,
     },
-    /// It does not answer.
-    #[error("it does not answer: {reason}")]
+    /// The node is unreachable.
+    #[error("the node does not answer: {reason}")]
     Unreachable {
-        /// What came of asking it.
+        /// Description of the failed request.
         reason: Text,
     },
-    /// It speaks another version.
-    #[error("it speaks another version: {reason}")]
+    /// The node uses an incompatible protocol version.
+    #[error("the node uses an incompatible protocol version: {reason}")]
     Version {
-        /// Which, and which is ours.
+        /// Description of both nodes' versions.
         reason: Text,
     },
-    /// Its warden did not start.
-    #[error("its warden did not start: {reason}")]
+    /// The node could not start a guest warden.
+    #[error("the node's guest warden did not start: {reason}")]
     Warden {
-        /// What the warden said, or what came of starting it.
+        /// The warden's error message, or the error from starting it.
         reason: Text,
     },
-    /// The cluster or its owner wants it empty.
-    #[error("it is to be empty")]
+    /// The node is closed to guest processes, by the cluster or by its owner.
+    #[error("the node is closed to guest processes")]
     Closed,
-    /// An ID is too high. Home finds this and the next two by the node's [limits](super::limits); no node sends them.
-    #[error("its kernel.pid_max is {pid_max}, and the program has the process or thread ID {id}")]
+    /// A process or thread ID is too high for the node. Home derives this variant and the next two from the node's
+    /// [limits](super::limits); no node sends them.
+    #[error("the node's kernel.pid_max is {pid_max}, and the program has the process or thread ID {id}")]
     PidMax {
-        /// The highest of the family.
+        /// The highest process or thread ID in the family.
         id: u32,
         /// The node's `kernel.pid_max`.
         pid_max: u32,
     },
-    /// Its kernel is older than the program's C library expects.
-    #[error("its kernel takes rseq areas of 32 bytes only, and the program's has {bytes}")]
+    /// The node's kernel is older than the program's C library expects.
+    #[error("the node's kernel supports only rseq areas of 32 bytes, and the program's has {bytes}")]
     Rseq {
         /// The size of the program's rseq area.
         bytes: u32,
     },
-    /// The node's version takes an image only as one message.
-    #[error("its version of homing cannot take {threads} threads")]
+    /// The node's version accepts an image only as a single message, and this one is too large.
+    #[error("the node's version of homing cannot accept {threads} threads")]
     ImageSize {
         /// The number of threads in the family.
         threads: u32,
@@ -172,7 +174,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// How a `move` ends that this refuses.
+    /// Returns the exit code of a `homing move` that is refused for this reason.
     #[must_use]
     pub fn code(&self) -> ExitCode {
         match self {
@@ -183,52 +185,52 @@ impl Refusal {
         }
     }
 
-    /// With what would change it.
+    /// Returns the refusal as text, with a suggested fix.
     #[must_use]
     pub fn reason(&self) -> Reason {
         let fix = match self {
-            Refusal::Root => Some("start its agent with --allow-root, or run the program as another user"),
+            Refusal::Root => Some("start that node's agent with --allow-root, or run the program as another user"),
             Refusal::CpuFlags { missing } => Some(other_processor(missing)),
             Refusal::CpuState { .. } | Refusal::CpuStateSize { .. } => Some(other_processor(&[])),
-            Refusal::Memory { .. } | Refusal::Families => Some("free something there or choose another node"),
+            Refusal::Memory { .. } | Refusal::Families => Some("free resources on that node, or choose another node"),
             Refusal::NotHome | Refusal::Threads { .. } => None,
-            Refusal::Unreachable { .. } => Some("see whether its agent runs: homing nodes"),
+            Refusal::Unreachable { .. } => Some("check that the node's agent is running: homing nodes"),
             Refusal::Version { .. } => Some("install the same version on both nodes"),
-            Refusal::Warden { .. } => Some("run `homing doctor` there"),
-            Refusal::PidMax { .. } => Some("run there: sysctl -w kernel.pid_max=4194304"),
+            Refusal::Warden { .. } => Some("run `homing doctor` on that node"),
+            Refusal::PidMax { .. } => Some("run on that node: sysctl -w kernel.pid_max=4194304"),
             Refusal::Rseq { .. } => Some(
                 "choose a node with Linux 6.3 or newer, or start the program with GLIBC_TUNABLES=glibc.pthread.rseq=0",
             ),
-            Refusal::ImageSize { .. } => Some("upgrade homing there"),
-            Refusal::Closed => Some("choose another node, or use it again: homing undrain"),
+            Refusal::ImageSize { .. } => Some("upgrade homing on that node"),
+            Refusal::Closed => Some("choose another node, or reopen this one: homing undrain"),
         };
         Reason { text: Text::from(self.to_string()).into(), fix: fix.map(Into::into) }
     }
 }
 
-/// What to do about features that a processor lacks.
+/// Returns the suggested fix for CPU features that a node lacks.
 fn other_processor(missing: &[String]) -> &'static str {
     let uses_none = |level: Level| !missing.iter().any(|flag| level.has(flag));
     match Level::ALL.into_iter().rev().find(|level| uses_none(*level)) {
         Some(Level::V3) => {
-            "choose a node with the same or a newer processor, or start the program so that it does without: \
+            "choose a node with the same or a newer CPU, or start the program without these features: \
              homing run --cpu-baseline x86-64-v3"
         }
         Some(Level::V2) => {
-            "choose a node with the same or a newer processor, or start the program so that it does without: \
+            "choose a node with the same or a newer CPU, or start the program without these features: \
              homing run --cpu-baseline x86-64-v2"
         }
-        None => "choose a node with the same or a newer processor",
+        None => "choose a node with the same or a newer CPU",
     }
 }
 
-/// What must stay free besides the body: its warden, its page tables and what the node itself needs.
+/// Memory that must be free besides the family's own: for its warden, its page tables and the node itself.
 pub const MEMORY_SPARE_BYTES: u64 = 64 << 20;
 
-/// Families that a node holds at most.
+/// Maximum number of guest families per node.
 pub const FAMILIES_MAX: usize = 1024;
 
-/// Threads that a family may have.
+/// Maximum number of threads per family.
 pub const THREADS_MAX: u32 = 4096;
 
 #[cfg(test)]

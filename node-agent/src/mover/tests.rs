@@ -1,4 +1,4 @@
-//! The mover in virtual time: every path from order to outcome.
+//! Tests of the mover in virtual time, covering every path from command to outcome.
 
 use migration::cpu::CpuNeeds;
 use transport::{Epoch, KeyHash, NodeId, ProcessId};
@@ -38,7 +38,7 @@ fn said(said: FromWarden) -> Event {
     Event::WardenSaid(said)
 }
 
-/// Feeds the events, all at the beginning, and returns the actions in short words.
+/// Feeds all events at time `T0` and returns a short description of each resulting action.
 fn drive(order: Order, events: Vec<Event>) -> Vec<String> {
     let (mut mover, mut actions) = Mover::begin(order, T0);
     actions.extend(events.into_iter().flat_map(|event| mover.step(T0, event)));
@@ -109,14 +109,14 @@ fn what_cannot_move_is_refused_with_every_reason() {
 #[test]
 fn each_refusal_of_the_target_has_its_exit_code() {
     for (refusal, expected) in [
-        (Refusal::Root, "NotAllowed: bravo: it takes no processes of uid 0"),
+        (Refusal::Root, "NotAllowed: bravo: the node accepts no processes of uid 0"),
         (
             Refusal::CpuFlags { missing: vec!["avx512f".into()] },
-            "Refused: bravo: its processor lacks avx512f",
+            "Refused: bravo: the node's CPU lacks avx512f",
         ),
-        (Refusal::Version { reason: "x".into() }, "Version: bravo: it speaks another version: x"),
-        (Refusal::Unreachable { reason: "lost".into() }, "Refused: bravo: it does not answer: lost"),
-        (Refusal::Warden { reason: "y".into() }, "Failed: bravo: its warden did not start: y"),
+        (Refusal::Version { reason: "x".into() }, "Version: bravo: the node uses an incompatible protocol version: x"),
+        (Refusal::Unreachable { reason: "lost".into() }, "Refused: bravo: the node does not answer: lost"),
+        (Refusal::Warden { reason: "y".into() }, "Failed: bravo: the node's guest warden did not start: y"),
     ] {
         for dry_run in [false, true] {
             let events = vec![
@@ -137,7 +137,7 @@ fn a_lost_warden_ends_the_move_in_any_state() {
         let mut events = steps[..done].to_vec();
         events.extend([lost(), lost(), Event::Tick]);
         let actions = drive(order("bravo", false), events);
-        assert_eq!(actions.len(), done + 2, "told once: {actions:?}");
+        assert_eq!(actions.len(), done + 2, "the outcome should be reported once: {actions:?}");
         assert!(actions.last().unwrap().starts_with("Failed: its home warden"), "{actions:?}");
     }
 }
@@ -197,17 +197,17 @@ fn a_warden_that_fails_early_names_the_phase() {
     let actions = drive(order("bravo", false), vec![Event::WardenFound, failed()]);
     assert_eq!(
         actions.last().unwrap(),
-        "Failed: while looking at the process: no memory; the program goes on at alpha"
+        "Failed: while inspecting the process: no memory; the program continues at alpha"
     );
     let events =
         vec![Event::WardenFound, said(FromWarden::Offer(offer())), Event::Placed(accept()), failed()];
     let actions = drive(order("bravo", false), events);
-    assert_eq!(actions.last().unwrap(), "Failed: during the move: no memory; the program goes on at alpha");
+    assert_eq!(actions.last().unwrap(), "Failed: during the move: no memory; the program continues at alpha");
 }
 
 #[test]
 fn nobody_is_told_that_a_program_goes_on_that_has_ended() {
     let ended = said(FromWarden::Failed { reason: "process 7 ended (exit 0)".into(), goes_on: false });
     let actions = drive(order("bravo", false), vec![Event::WardenFound, ended]);
-    assert_eq!(actions.last().unwrap(), "Failed: while looking at the process: process 7 ended (exit 0)");
+    assert_eq!(actions.last().unwrap(), "Failed: while inspecting the process: process 7 ended (exit 0)");
 }

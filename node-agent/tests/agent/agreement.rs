@@ -1,8 +1,8 @@
-//! Servers of the real binary agree, lose one another, and agree again.
+//! Tests Raft consensus between real agents, including the loss and recovery of a quorum.
 
 use crate::support::{Node, eventually, join_line};
 
-/// Joins as a server.
+/// Joins `node` to the cluster of `first` as a Raft server and starts its agent.
 fn join_as_server(first: &Node, node: &mut Node) {
     let made = first.homing(&["token", "create", "--role", "server"]);
     assert!(made.status.success(), "{made:?}");
@@ -12,7 +12,7 @@ fn join_as_server(first: &Node, node: &mut Node) {
     node.start(&[]);
 }
 
-/// How many servers vote and who leads, as a node tells.
+/// Returns the voter count (0 during a membership change), the leader and the voter IDs, as reported by `node`.
 fn voters(node: &Node) -> (usize, u64, Vec<u64>) {
     let output = node.homing(&["raft", "status", "--json"]);
     let said: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -44,7 +44,7 @@ fn three_servers_agree_without_any_one_of_them() {
         assert!(eventually(|| voters(node).0 == 3), "{}", node.log());
     }
 
-    // A plain node follows, and a token that alpha makes is agreed on.
+    // A node that is not a Raft server follows the replicated state, and a token created by alpha is committed.
     let mut delta = Node::new("delta", 4);
     let (addr, token) = join_line(&alpha.homing(&["token", "create"]));
     assert!(delta.join(&addr, &token).status.success());
@@ -56,11 +56,11 @@ fn three_servers_agree_without_any_one_of_them() {
     };
     assert!(eventually(follows), "{}", delta.log());
 
-    // Without one server the others agree: alpha still takes tokens.
+    // With one server down there is still a quorum, so alpha can create tokens.
     bravo.kill();
     assert!(eventually(|| alpha.homing(&["token", "create"]).status.success()), "{}", alpha.log());
 
-    // Without two of three nothing is agreed, the reason is told, and the node serves all the same.
+    // With two of three down nothing commits. The error explains why, and the node still serves other requests.
     charlie.kill();
     let refused = alpha.homing(&["token", "create"]);
     assert_eq!(refused.status.code(), Some(5), "{refused:?}");
@@ -68,11 +68,11 @@ fn three_servers_agree_without_any_one_of_them() {
     assert!(why.contains("no majority"), "{why}");
     assert!(alpha.homing(&["nodes"]).status.success());
 
-    // One returns with what its disk kept, and everything goes on.
+    // One server restarts from its on-disk state, which restores the quorum.
     charlie.start(&[]);
     assert!(eventually(|| alpha.homing(&["token", "create"]).status.success()), "{}", alpha.log());
 
-    // A server that never returns is revoked; two servers stand no failure, so one of them decides.
+    // Revoke the server that stays down. Two voters would tolerate no failure, so only one remains a voter.
     let revoked = alpha.homing(&["node", "revoke", "bravo"]);
     assert!(revoked.status.success(), "{revoked:?}");
     assert!(eventually(|| voters(&alpha).0 == 1 || voters(&charlie).0 == 1), "{}", alpha.log());
@@ -92,14 +92,14 @@ fn what_was_agreed_outlives_a_restart_of_the_only_server() {
     bravo.start(&[]);
     alpha.kill();
     alpha.start(&[]);
-    // The token was used, and stays so.
+    // The token is still marked as used after the restart.
     let charlie = Node::new("charlie", 3);
     let refused = charlie.join(&addr, &token);
     assert!(!refused.status.success());
     assert!(String::from_utf8_lossy(&refused.stderr).contains("used already"), "{refused:?}");
 }
 
-/// A server that forgot what it promised must not vote again.
+/// A Raft server that has lost its log and its votes must not vote again.
 #[test]
 fn a_server_without_its_log_takes_no_part_and_says_so() {
     let mut alpha = Node::new("alpha", 1);

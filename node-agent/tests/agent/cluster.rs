@@ -1,4 +1,4 @@
-//! Real agents on loopback: they are made, join, find each other, and refuse who does not belong.
+//! Tests real agents on loopback: creating a cluster, joining, discovery, and rejection of non-members.
 
 use std::fs;
 use std::io::Write;
@@ -26,7 +26,7 @@ fn two_nodes_see_each_other_also_after_a_restart() {
     let both = ["alpha", "bravo"];
     for round in 0..2 {
         bravo.kill();
-        assert!(eventually(|| !alpha.sees_ok(&both)), "round {round}: the loss is not seen");
+        assert!(eventually(|| !alpha.sees_ok(&both)), "round {round}: the killed node is still listed as ok");
         bravo.start(&[]);
         assert!(eventually(|| alpha.sees_ok(&both) && bravo.sees_ok(&both)), "round {round}");
         std::mem::swap(&mut alpha, &mut bravo);
@@ -57,7 +57,7 @@ fn a_token_holds_once_for_its_time_and_its_cluster() {
     refused(&bravo.join(&addr, "HM1-what-is-this"), 1, "not a join token");
     let last = if token.ends_with('0') { "1" } else { "0" };
     let wrong = format!("{}{last}", &token[..token.len() - 1]);
-    refused(&bravo.join(&addr, &wrong), 4, "did not make the join token");
+    refused(&bravo.join(&addr, &wrong), 4, "did not issue the join token");
     let (_, short) = join_line(&alpha.homing(&["token", "create", "--ttl", "1s"]));
     let expired = eventually(|| {
         let listed = alpha.json(&["token", "list", "--json"]);
@@ -89,7 +89,7 @@ fn a_token_need_not_be_an_argument() {
         node.command(&[&["join", &addr], token, &own].concat())
     };
     let mut joining = join(&bravo, &["-"]).stdin(Stdio::piped()).spawn().unwrap();
-    // It waits for the token, and others look at it.
+    // While the command waits for the token, other users can read its command line.
     let seen = || fs::read_to_string(format!("/proc/{}/cmdline", joining.id())).unwrap();
     assert!(eventually(|| seen().contains(&addr)) && !seen().contains(&token), "{:?}", seen());
     joining.stdin.take().unwrap().write_all(format!("{token}\n").as_bytes()).unwrap();
@@ -100,8 +100,8 @@ fn a_token_need_not_be_an_argument() {
     let name = file.to_str().unwrap();
     refused(&join(&charlie, &["--token-file", name]).output().unwrap(), 1, "cannot read");
     fs::write(&file, "\n").unwrap();
-    refused(&join(&charlie, &["--token-file", name]).output().unwrap(), 2, "holds no token");
-    // The whole line, as it is printed.
+    refused(&join(&charlie, &["--token-file", name]).output().unwrap(), 2, "contains no token");
+    // The file may contain the whole `homing join` line as it was printed.
     fs::write(&file, alpha.homing(&["token", "create"]).stdout).unwrap();
     let joined = join(&charlie, &["--token-file", name]).output().unwrap();
     assert!(joined.status.success(), "{joined:?}");

@@ -1,5 +1,5 @@
-//! The real binary, started as a user would.
-#![expect(clippy::unwrap_used, reason = "a test ends with what it did not expect")]
+//! Integration tests that run the real `homing` binary as a user would.
+#![expect(clippy::unwrap_used, reason = "tests may panic on unexpected errors")]
 
 mod agreement;
 mod cluster;

@@ -1,4 +1,4 @@
-//! Nodes whose address changes, and the node that signs for all of them.
+//! Tests address changes, and the departure of nodes, including the one that holds the CA.
 
 use std::process::Command;
 
@@ -13,7 +13,7 @@ fn a_node_is_found_at_its_new_address() {
     bravo.start(&[]);
     let both = |node: &Node| eventually(|| node.sees_ok(&["alpha", "bravo"]));
     assert!(both(&alpha) && both(&bravo));
-    // First the one that signs and votes, then the other one.
+    // First change the address of the node that is the CA and the Raft voter, then that of the other node.
     for moves_alpha in [true, false] {
         let node = if moves_alpha { &mut alpha } else { &mut bravo };
         node.kill();
@@ -21,7 +21,7 @@ fn a_node_is_found_at_its_new_address() {
         node.start(&["--listen", &new]);
         assert!(both(&alpha) && both(&bravo), "{}{}", alpha.log(), bravo.log());
     }
-    // It is written down.
+    // The new address is persisted across a restart.
     alpha.kill();
     alpha.start(&[]);
     assert!(both(&alpha) && both(&bravo), "{}{}", alpha.log(), bravo.log());
@@ -41,7 +41,7 @@ fn the_node_that_signs_goes_when_another_one_does() {
         eventually(|| [alpha, bravo].iter().all(|node| node.sees_ok(&["alpha", "bravo"])))
     };
     assert!(both(&alpha, &bravo));
-    refused(&bravo.homing(&["node", "revoke", "alpha"]), 6, "it alone holds the cluster's authority");
+    refused(&bravo.homing(&["node", "revoke", "alpha"]), 6, "it is the only node with the cluster's CA key");
     refused(&alpha.homing(&["leave"]), 6, "to another server");
 
     let copied =
@@ -79,7 +79,7 @@ fn who_was_removed_forgets_the_cluster_and_joins_anew() {
         String::from_utf8_lossy(&events.stdout).contains("homing leave --force")
     };
     assert!(eventually(is_told), "{}", bravo.log());
-    refused(&bravo.homing(&["leave", "--force"]), 6, "its agent runs");
+    refused(&bravo.homing(&["leave", "--force"]), 6, "its agent is still running");
     bravo.kill();
     let forgotten = bravo.homing(&["leave", "--force"]);
     assert!(forgotten.status.success(), "{forgotten:?}");

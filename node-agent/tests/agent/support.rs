@@ -1,4 +1,4 @@
-//! Nodes made of the real binary, each with its own directories and its own loopback address.
+//! Test nodes that run the real binary, each with its own directories and loopback address.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// A node whose agent may run. Dropped, its agent is killed and its files are removed.
+/// A test node. Dropping it kills its agent, if one is running, and removes its files.
 pub(crate) struct Node {
     dir: tempfile::TempDir,
     pub(crate) name: &'static str,
@@ -16,7 +16,8 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// The `number`-th node of this test. The test's pid is in the address, so tests do not meet.
+    /// Creates the `number`-th node of this test. The address contains the test's PID, so concurrent tests do not
+    /// collide.
     pub(crate) fn new(name: &'static str, number: u8) -> Node {
         let pid = std::process::id();
         let addr = format!("127.{}.{}.{number}:7749", pid / 250 % 250 + 1, pid % 250 + 1);
@@ -27,7 +28,7 @@ impl Node {
         self.dir.path().join(name)
     }
 
-    /// `homing` at this node.
+    /// Builds a `homing` command that uses this node's directories.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_homing"));
         command.args(args).stdin(Stdio::null());
@@ -40,7 +41,7 @@ impl Node {
         self.command(args).output().unwrap()
     }
 
-    /// Makes a cluster and returns the printed line's address and token.
+    /// Creates a cluster and returns the address and token from the printed `homing join` line.
     pub(crate) fn init(&self, more: &[&str]) -> (String, String) {
         let args = [&["init", "--name", self.name, "--listen", &self.addr], more].concat();
         let output = self.homing(&args);
@@ -52,7 +53,7 @@ impl Node {
         self.homing(&["join", addr, token, "--name", self.name, "--listen", &self.addr])
     }
 
-    /// Starts the agent and waits until it answers.
+    /// Starts the agent and waits until it responds.
     pub(crate) fn start(&mut self, more: &[&str]) {
         self.start_logging_to(&self.dir("agent.log"), more);
     }
@@ -63,10 +64,10 @@ impl Node {
         self.agent = Some(self.command(&args).stderr(log).spawn().unwrap());
         let answers = || self.homing(&["nodes"]).status.success();
         let answered = eventually(answers);
-        assert!(answered, "no answer:\n{}", self.log());
+        assert!(answered, "the agent did not respond:\n{}", self.log());
     }
 
-    /// What the agent said.
+    /// Returns the agent's log.
     pub(crate) fn log(&self) -> String {
         std::fs::read_to_string(self.dir("agent.log")).unwrap_or_default()
     }
@@ -84,7 +85,7 @@ impl Node {
         serde_json::from_slice(&output.stdout).unwrap()
     }
 
-    /// The states of the nodes as this one sees them, by name.
+    /// Returns the name and state of each node as this node sees them, sorted by name.
     pub(crate) fn sees(&self) -> Vec<(String, String)> {
         let view = self.json(&["nodes", "--json"]);
         let text = |value: &Value| value.as_str().unwrap().to_owned();
@@ -107,7 +108,7 @@ impl Drop for Node {
     }
 }
 
-/// A program that ends with its test.
+/// A child process that is killed when dropped.
 pub(crate) struct Running(pub(crate) Child);
 
 impl Running {
@@ -118,13 +119,13 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// The address and the token of a printed `homing join` line.
+/// Parses the address and the token from a printed `homing join` line.
 pub(crate) fn join_line(output: &Output) -> (String, String) {
     let line = String::from_utf8(output.stdout.clone()).unwrap();
     let words: Vec<_> = line.split_whitespace().collect();
@@ -132,7 +133,7 @@ pub(crate) fn join_line(output: &Output) -> (String, String) {
     (addr.into(), token.into())
 }
 
-/// Waits for a condition; false if it does not come.
+/// Polls a condition; returns false if it is still unmet after `DEADLINE`.
 pub(crate) fn eventually(mut condition: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + DEADLINE;
     while Instant::now() < deadline {
@@ -144,11 +145,11 @@ pub(crate) fn eventually(mut condition: impl FnMut() -> bool) -> bool {
     false
 }
 
-/// Asserts an exit code and words on standard error.
+/// Asserts that a command exited with `code` and that its standard error contains `expected`.
 pub(crate) fn refused(output: &Output, code: i32, words: &str) {
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{text}");
-    assert!(text.contains(words), "`{words}` is not in: {text}");
+    assert!(text.contains(words), "standard error does not contain `{words}`: {text}");
 }
 
 const DEADLINE: Duration = Duration::from_secs(20);

@@ -1,4 +1,4 @@
-//! Several users of one node, and what each of them may submit.
+//! Tests job submission by several users of one node.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 
 use crate::support::{Node, Running, eventually, refused};
 
-/// A node whose agent runs, with a copy of `homing` that all users can reach.
+/// A node with a running agent and a copy of `homing` that all users can execute.
 struct Shared {
     node: Node,
     homing: PathBuf,
@@ -29,7 +29,7 @@ impl Shared {
         self.node.dir("run").join("agent.sock")
     }
 
-    /// `homing`, typed by a user who may open 100 files.
+    /// Runs `homing` as `uid`, with a limit of 100 open files.
     fn homing(&self, uid: u32, args: &[&str]) -> Output {
         self.limited(uid, self.homing.to_str().unwrap(), args).output().unwrap()
     }
@@ -41,7 +41,7 @@ impl Shared {
         command
     }
 
-    /// The number of a job that is taken in.
+    /// Submits a job as `uid`, asserts that it is accepted and returns its ID.
     #[track_caller]
     fn submit(&self, uid: u32, args: &[&str]) -> String {
         let submitted = self.homing(uid, &[&["submit"], args].concat());
@@ -50,7 +50,7 @@ impl Shared {
     }
 }
 
-/// Connects to the agent, hands the connection to a child and ends. The child lets whoever connects to it use the connection.
+/// Script that connects to the agent, forks and exits. The child proxies one client onto the inherited connection.
 const GO_BETWEEN: &str = r#"
 import os, socket, sys, threading
 agent, door = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
@@ -82,15 +82,15 @@ fn a_job_has_the_limits_of_who_submits_it_or_is_refused() {
     let [agent, door] = [&agent, &door].map(|path| path.to_str().unwrap());
     let between = shared.limited(ANA, "python3", &["-c", GO_BETWEEN, agent, door]).spawn();
     let mut between = Running(between.unwrap());
-    assert!(eventually(|| between.0.try_wait().unwrap().is_some()), "it has handed the connection over");
+    assert!(eventually(|| between.0.try_wait().unwrap().is_some()), "the proxy's parent process did not exit");
     let submitted = shared.homing(ANA, &["--socket", door, "submit", "--", "sh", "-c", "ulimit -Hn"]);
-    refused(&submitted, 4, "nobody knows its resource limits");
+    refused(&submitted, 4, "its resource limits are unknown");
 }
 
 #[test]
 fn two_users_do_not_close_the_queue_to_others() {
     let shared = Shared::new();
-    // Nothing else of theirs begins before these are done.
+    // All later jobs of these two users depend on these jobs, so they stay queued.
     let first = [ANA, BO].map(|uid| shared.submit(uid, &["--cpus", "0", "--", "sleep", "300"]));
     for (uid, first) in [ANA, BO].into_iter().zip(&first) {
         let mut tasks = 100_000;

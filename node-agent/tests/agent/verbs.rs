@@ -1,4 +1,4 @@
-//! Verbs and their exit codes, with the real binary.
+//! Tests the subcommands of the real binary and their exit codes.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -28,7 +28,7 @@ fn without_an_agent_every_verb_says_so() {
 fn a_misunderstood_line_is_code_2_but_for_run() {
     let node = Node::new("alpha", 1);
     refused(&node.homing(&["levitate"]), 2, "unrecognized subcommand");
-    refused(&node.homing(&["move", "x", "y"]), 2, "no PID");
+    refused(&node.homing(&["move", "x", "y"]), 2, "not a PID");
     refused(&node.homing(&["run"]), 125, "required");
     refused(&node.homing(&["--socket", "/x", "run"]), 125, "required");
     refused(&node.homing(&["--socket", "run", "levitate"]), 2, "unrecognized subcommand");
@@ -76,7 +76,7 @@ fn what_runs_is_listed_until_it_ends() {
     );
     node.kill();
     node.start(&[]);
-    assert!(eventually(|| row(&node).is_some()), "a restarted agent still knows it");
+    assert!(eventually(|| row(&node).is_some()), "the restarted agent does not list the process");
     let table = String::from_utf8(node.homing(&["ps"]).stdout).unwrap();
     assert!(table.contains("sleep 100") && table.contains("PID  COMMAND"), "{table}");
     drop(child);
@@ -111,7 +111,7 @@ fn others_processes_are_not_ours() {
     let mut permissions = std::fs::metadata(node.dir("")).unwrap().permissions();
     std::os::unix::fs::PermissionsExt::set_mode(&mut permissions, 0o755);
     std::fs::set_permissions(node.dir(""), permissions).unwrap();
-    // A copy that another user can reach.
+    // Copy the binary to where another user can execute it.
     let program = node.dir("homing");
     std::fs::copy(env!("CARGO_BIN_EXE_homing"), &program).unwrap();
     let own = std::process::id().to_string();

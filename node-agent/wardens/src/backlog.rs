@@ -1,8 +1,10 @@
-//! What a peer makes this side keep: frames that have come and were not dealt with yet, and answers that it has not taken.
+//! Limits the memory that a peer can make this side hold: received frames not yet processed, and replies not yet
+//! delivered.
 //!
-//! A stream on which there is much of that is not read until there is less: the rest waits at its sender. All streams
-//! together are another matter, since what nobody reads takes the room of those that are read. But a thread has one call
-//! under way, so a family cannot have more than so much for each of its threads: a peer that does is hung up on.
+//! A stream with a large backlog is not read until it shrinks, which pushes back on the sender. That does not work for
+//! the total over all streams, because unread streams would use up the flow-control window of the others. But each
+//! thread has only one call in flight, so a family's total is bounded per thread, and a peer that exceeds the bound is
+//! disconnected.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +13,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use transport::endpoint::{CODE_DONE, Connection};
 
-/// Of all streams of one connection.
+/// The backlog of all streams of one connection.
 #[derive(Debug)]
 pub(super) struct Backlog {
     bytes: AtomicUsize,
@@ -21,7 +23,7 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Nothing yet, and no limit to all streams together.
+    /// Creates an empty backlog with no total limit.
     pub(super) fn of(connection: &Connection) -> Arc<Backlog> {
         Backlog::new(Some(connection.clone()))
     }
@@ -35,23 +37,23 @@ impl Backlog {
         })
     }
 
-    /// From now on no more than a family of so many threads can have.
+    /// Sets the total limit to what a family with this many threads can legitimately use.
     pub(super) fn limit(&self, threads: usize) {
         let bytes = threads.saturating_mul(THREAD_BYTES_MAX).saturating_add(BYTES_MIN);
         self.bytes_max.store(bytes, Ordering::Relaxed);
     }
 
-    /// Another stream.
+    /// Creates the backlog counter for another stream.
     pub(super) fn stream(self: &Arc<Backlog>) -> Arc<Stream> {
         Arc::new(Stream { all: Arc::clone(self), bytes: AtomicUsize::new(0), less: Notify::new() })
     }
 
-    /// Whether there is little enough to take on more work that ends here.
+    /// Returns whether the backlog is small enough to accept more work that would add to it.
     pub(super) fn has_room(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) < BYTES_MIN
     }
 
-    /// Waits until there is.
+    /// Waits until the backlog is small enough to accept more work.
     pub(super) async fn room(&self) {
         until(&self.less, || self.has_room()).await;
     }
@@ -67,7 +69,7 @@ async fn until(less: &Notify, has_room: impl Fn() -> bool) {
     }
 }
 
-/// Of one stream.
+/// The backlog of one stream.
 #[derive(Debug)]
 pub(super) struct Stream {
     all: Arc<Backlog>,
@@ -81,14 +83,15 @@ impl Stream {
         until(&self.less, || self.bytes.load(Ordering::Relaxed) < STREAM_BYTES_MAX).await;
     }
 
-    /// Counts something that is sent on it.
+    /// Accounts for a frame that is sent on this stream.
     pub(super) fn keep(self: &Arc<Stream>, bytes: usize) -> Load {
         let mut load = Load { stream: Arc::clone(self), bytes: 0 };
         load.add(FRAME_BYTES.saturating_add(bytes));
         load
     }
 
-    /// Counts something that comes on it. Hangs up if no family can have so much.
+    /// Accounts for a frame received on this stream. Closes the connection and returns `None` if the total limit is
+    /// exceeded.
     pub(super) fn take(self: &Arc<Stream>, bytes: usize) -> Option<Load> {
         let load = self.keep(bytes);
         let (kept, most) =
@@ -97,14 +100,14 @@ impl Stream {
             return Some(load);
         }
         if let Some(connection) = &self.all.connection {
-            tracing::error!(kept, most, "a peer has more under way than its family can have");
+            tracing::error!(kept, most, "closing the connection: the peer has more data in flight than its family's limit");
             connection.close(CODE_DONE, TOO_MUCH);
         }
         None
     }
 }
 
-/// Something that is kept, and counts until this is dropped.
+/// A guard for bytes that count towards the backlog until it is dropped.
 #[derive(Debug)]
 pub(super) struct Load {
     stream: Arc<Stream>,
@@ -112,14 +115,15 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Counts more, such as the answer that is asked for.
+    /// Adds more bytes to the charge, such as the expected reply.
     pub(super) fn add(&mut self, bytes: usize) {
         self.bytes += bytes;
         self.stream.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.stream.all.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Counts for as long as anybody has the tail of the frame, if it has one.
+    /// Ties the charge to a frame's tail, so that it lasts until the last clone of the tail is dropped. An empty tail
+    /// releases it immediately.
     pub(super) fn within(self, tail: Bytes) -> Bytes {
         if tail.is_empty() { tail } else { Bytes::from_owner(Counted { tail, _load: self }) }
     }
@@ -151,19 +155,21 @@ impl AsRef<[u8]> for Counted {
     }
 }
 
-/// What a peer hears that is hung up on.
-const TOO_MUCH: &str = "more is under way than the family can have";
+/// Close reason sent to a peer that exceeds the total limit.
+const TOO_MUCH: &str = "too much data in flight for this process family";
 
-/// From here on a stream is not read. A call has less, whatever it writes.
+/// A stream is not read while its backlog is at least this large. A single call is always smaller, however much it
+/// writes.
 const STREAM_BYTES_MAX: usize = 1024 * 1024;
 
-/// For each thread of a family: its call, the answer to it, and signals that it has not heard of.
+/// Allowance per thread, for its call, the reply and unacknowledged signals.
 const THREAD_BYTES_MAX: usize = 2 * STREAM_BYTES_MAX;
 
-/// A family without threads may have so much: images of itself, and the last words of threads that are gone.
+/// Base allowance of a family regardless of its thread count, for process images and the final messages of exited
+/// threads.
 const BYTES_MIN: usize = 64 * 1024 * 1024;
 
-/// What a frame takes besides its bytes.
+/// Bookkeeping overhead charged per frame.
 const FRAME_BYTES: usize = 256;
 
 #[cfg(test)]
@@ -189,7 +195,7 @@ mod tests {
         assert!(!has_room(&full).await);
         let again = large.clone();
         drop(large);
-        assert!(!has_room(&full).await, "somebody still has it");
+        assert!(!has_room(&full).await, "a clone of the tail must keep the charge alive");
         let waiting = tokio::spawn(async move { full.room().await });
         tokio::task::yield_now().await;
         drop(again);

@@ -1,4 +1,4 @@
-//! The clocks of a family's home, by which it goes on at other nodes.
+//! Clock readings of a family's home, from which its clocks continue on other nodes.
 
 use std::time::Duration;
 
@@ -15,12 +15,12 @@ pub(super) struct Clocks {
 }
 
 impl Clocks {
-    /// Those of this machine.
+    /// Reads this machine's clocks.
     pub(super) fn now() -> Result<Clocks, Errno> {
         Ok(Clocks { monotonic_ns: clock::monotonic_ns()?, boottime_ns: clock::boottime_ns()? })
     }
 
-    /// Returns by how much one of these clocks is ahead of the other's at most.
+    /// Returns the largest amount by which either clock is ahead of its counterpart in `other`.
     pub(super) fn lead_over(self, other: Clocks) -> Duration {
         let monotonic_ns = self.monotonic_ns.saturating_sub(other.monotonic_ns);
         let lead_ns = monotonic_ns.max(self.boottime_ns.saturating_sub(other.boottime_ns));

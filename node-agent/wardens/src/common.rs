@@ -1,4 +1,4 @@
-//! What both kinds of wardens do alike: their socket, their descriptors as events, their errors.
+//! Helpers shared by home and guest wardens: the control socket, descriptor readiness events and error formatting.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,26 +21,25 @@ use transport::version::Versions;
 use super::control::{FromWarden, ToWarden};
 use super::lease::keep_alive;
 
-/// How a warden's connection for calls is set up: without a sign of life it lasts as long as the lease of the family's
-/// home.
+/// Returns the options for a warden's system call connection. Its idle timeout is the lease of the family's home.
 #[must_use]
 pub(super) fn for_calls(lease: Duration) -> Options {
     let pulse = Pulse { keep_alive: keep_alive(lease), silence_max: lease };
     Options { tasks: Tasks::Local, pulse, versions: Versions::of_wardens(), ..Options::default() }
 }
 
-/// Goes on from another address if this node has one now; true if it does.
+/// Rebinds the endpoint if this node's address has changed. Returns whether it did.
 pub(super) fn follow_address(endpoint: &WardenEndpoint) -> bool {
     let moved = endpoint.follow_address();
     match &moved {
-        Ok(true) => tracing::warn!("this node has another address now"),
+        Ok(true) => tracing::warn!("this node's IP address has changed"),
         Ok(false) => {}
-        Err(error) => tracing::warn!(error = describe(error), "this node has lost its address"),
+        Err(error) => tracing::warn!(error = describe(error), "this node has lost its IP address"),
     }
     moved.unwrap_or(false)
 }
 
-/// A socket of this node as the peer of a connection reaches it.
+/// Returns the address at which the connection's peer can reach a local socket, resolving a wildcard IP.
 pub(super) fn reached_by(connection: &Connection, mut bound: SocketAddr) -> SocketAddr {
     if bound.ip().is_unspecified()
         && let Some(ip) = address::towards(connection.remote_address().ip())
@@ -50,28 +49,28 @@ pub(super) fn reached_by(connection: &Connection, mut bound: SocketAddr) -> Sock
     bound
 }
 
-/// A question of the agent, and where its answers go.
+/// A request from the agent, with the channel for its replies.
 #[derive(Debug)]
 pub(super) struct Asked {
-    /// The question.
+    /// The request message.
     pub question: ToWarden,
-    /// Answers; the last one ends it.
+    /// Sender for the replies. Dropping it completes the request.
     pub answers: mpsc::UnboundedSender<FromWarden>,
 }
 
-/// A connection of an agent.
+/// A change in the state of an agent's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Visit {
-    /// It was accepted.
+    /// The connection was accepted.
     Begins,
-    /// It was closed.
+    /// The connection was closed.
     Ends,
 }
 
-/// Listens on the warden's socket; each connection may ask one thing after the other.
+/// Listens on the warden's control socket. Each connection may send requests one at a time.
 ///
 /// # Errors
-/// When the socket cannot be made.
+/// Fails if the socket cannot be bound.
 pub(super) fn listen(
     path: &Path,
     asked: impl Fn(Asked) + Clone + 'static,
@@ -81,7 +80,7 @@ pub(super) fn listen(
     tokio::task::spawn_local(async move {
         loop {
             let Ok((stream, _)) = listener.accept().await else {
-                // Out of descriptors, most likely: it passes.
+                // Most likely out of file descriptors, which is temporary.
                 tokio::time::sleep(ACCEPT_RETRY).await;
                 continue;
             };
@@ -106,10 +105,11 @@ pub(super) fn listen(
     Ok(())
 }
 
-/// Calls `ready` whenever the descriptor is readable, until it says that it is done. Watches a duplicate.
+/// Calls `ready` whenever the descriptor is readable, until it returns `Closed`. The task watches a duplicate of the
+/// descriptor.
 ///
 /// # Errors
-/// When the descriptor cannot be watched.
+/// Fails if the descriptor cannot be duplicated or registered.
 pub(super) fn watch(
     descriptor: &OwnedFd,
     ready: impl FnMut(&OwnedFd) -> Readiness + 'static,
@@ -117,10 +117,11 @@ pub(super) fn watch(
     watch_with(descriptor, async || {}, ready)
 }
 
-/// The same where `ready` takes no more than there is room for, and is called again once there is.
+/// Like [`watch`], with backpressure: waits for `wait_for_space` before each call of `ready`, which may leave data
+/// unread.
 ///
 /// # Errors
-/// As [`watch`].
+/// Fails in the same cases as [`watch`].
 pub(super) fn watch_with(
     descriptor: &OwnedFd,
     room: impl AsyncFn() + 'static,
@@ -139,27 +140,27 @@ pub(super) fn watch_with(
     }))
 }
 
-/// What is left in a descriptor after one look.
+/// The state of a descriptor after it has been read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Readiness {
-    /// Nothing.
+    /// No data is left.
     Drained,
-    /// Something for which there is no room yet.
+    /// Data is left, but there is no space for it yet.
     Left,
-    /// It will never be readable again.
+    /// The descriptor will never be readable again.
     Over,
 }
 
-/// What the other thread said, or that it is gone.
+/// Waits for a reply from the pages thread.
 ///
 /// # Errors
-/// Its own, or that it is gone.
+/// Returns the thread's error, or an error if the thread has exited.
 pub(super) async fn done<T>(answer: oneshot::Receiver<Result<T, String>>) -> Result<T, String> {
-    answer.await.map_err(|_| "the pages thread is gone".to_owned())?
+    answer.await.map_err(|_| "the memory transfer thread has exited".to_owned())?
 }
 
-/// Waits for something up to a limit, and for another one whenever `moved` has grown by `least` meanwhile: how slow a line may
-/// be is not for a clock to say, but for whoever reckons how long the program would stand still.
+/// Awaits `future` with a timeout that restarts whenever `progress` has grown by at least `progress_min`. Whether a
+/// slow connection is acceptable is decided by the downtime estimate, not by a fixed timeout.
 pub(super) async fn while_it_moves<T>(
     limit: Duration,
     least: u64,
@@ -177,18 +178,18 @@ pub(super) async fn while_it_moves<T>(
     }
 }
 
-/// What a descriptor has now.
+/// The result of polling a descriptor for input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pending {
-    /// Something to read.
+    /// Data is available.
     Word,
-    /// Nothing, now or ever again.
+    /// The peer has closed, and no data is left.
     End,
-    /// Nothing yet.
+    /// No data is available yet.
     Nothing,
 }
 
-/// Looks at a descriptor without waiting.
+/// Polls a descriptor without blocking.
 #[must_use]
 pub(super) fn pending(fd: BorrowedFd<'_>) -> Pending {
     let mut polled = [PollFd::from_borrowed_fd(fd, PollFlags::IN)];
@@ -201,24 +202,24 @@ pub(super) fn pending(fd: BorrowedFd<'_>) -> Pending {
     }
 }
 
-/// Writes a small file, so that a reader sees the old or the new one and never a half.
+/// Writes a small file atomically, so that readers see either the old or the new content.
 ///
 /// # Errors
-/// When it cannot be written.
+/// Fails if the file cannot be written or renamed.
 pub(super) fn write_whole(path: &Path, text: impl AsRef<[u8]>) -> io::Result<()> {
     let mut draft = path.as_os_str().to_owned();
     draft.push(".new");
     std::fs::write(&draft, text).and_then(|()| std::fs::rename(&draft, path))
 }
 
-/// An error with its causes.
+/// Formats an error with its chain of causes.
 #[must_use]
 pub(super) fn describe(error: impl std::error::Error) -> String {
     in_words(&error)
 }
 
-/// Until the next visitor is let in where one could not be.
+/// Delay before retrying after `accept` has failed.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// Why a family must not run whose digest is not what it was where it came from.
-pub(super) const NOT_AS_SENT: &str = "what has come is not what was sent";
+/// Error for a family whose memory digest at the destination differs from the source's, so that it must not run.
+pub(super) const NOT_AS_SENT: &str = "memory digest mismatch: the received memory differs from what was sent";

@@ -1,5 +1,5 @@
-//! What is remembered of programs that may do less at home while they are away: a small file for each, beside the
-//! sockets of wardens, which outlives agents and wardens.
+//! Persists the restrictions of confined programs, which may do less at home while they are away. Each program has a
+//! small file next to the warden sockets, so the restrictions survive agent and warden restarts.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -10,19 +10,19 @@ use std::path::{Path, PathBuf};
 use ipc_home::confinement::{Bounds, Profile};
 use migration::procfs;
 
-/// Remembers the bounds of a process that is about to become its program.
+/// Saves the restrictions of a process that is about to execute its program.
 ///
 /// # Errors
-/// When they cannot be written: the program must not be started then.
+/// Fails if the file cannot be written. The program must not be started in that case.
 pub fn remember(wardens: &Path, pid: u32, bounds: &Bounds) -> io::Result<()> {
     let text = [bounds.profile.name().as_bytes(), b"\n", bounds.directory.as_os_str().as_bytes()].concat();
     fs::write(file(wardens, pid)?, text)
 }
 
-/// The bounds of a process that runs at home: its own, or those of the nearest process that has started it.
+/// Returns the restrictions of a process at home: its own, or those of its nearest confined ancestor.
 ///
 /// # Errors
-/// When there are some and they cannot be read, or the process is gone.
+/// Fails if restrictions exist but cannot be read, or if the process has exited.
 pub fn bounds(wardens: &Path, pid: u32) -> io::Result<Option<Bounds>> {
     let mut next = pid;
     for _ in 0..ANCESTORS_MAX {
@@ -36,16 +36,16 @@ pub fn bounds(wardens: &Path, pid: u32) -> io::Result<Option<Bounds>> {
             return Ok(None);
         }
     }
-    Err(io::Error::other("too many processes have started one another"))
+    Err(io::Error::other("cannot determine confinement: the process has too many ancestors"))
 }
 
-/// Whether any process is confined.
+/// Returns whether any process is confined.
 #[must_use]
 pub fn are_there(wardens: &Path) -> bool {
     files(wardens).next().is_some()
 }
 
-/// Forgets those whose process is gone.
+/// Removes the files of processes that have exited.
 pub fn forget_ended(wardens: &Path) {
     for path in files(wardens) {
         let pid =
@@ -53,13 +53,13 @@ pub fn forget_ended(wardens: &Path) {
         let is_over = match pid.map(|pid| file(wardens, pid)) {
             None => true,
             Some(Ok(own)) => own != path,
-            // Whoever has no descriptor left to look has not seen an end.
+            // Other errors, such as running out of descriptors, do not prove that the process has exited.
             Some(Err(error)) => {
                 error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ESRCH)
             }
         };
         if is_over {
-            // The next look removes it if this one cannot.
+            // If this fails, the next cleanup retries.
             let _ = fs::remove_file(path);
         }
     }
@@ -70,7 +70,7 @@ fn files(wardens: &Path) -> impl Iterator<Item = PathBuf> {
     entries.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION))
 }
 
-/// The start time keeps a reused pid apart.
+/// Returns the path of a process's file. The start time in the name distinguishes a reused PID.
 fn file(wardens: &Path, pid: u32) -> io::Result<PathBuf> {
     let start_ticks = procfs::stat_field(pid, START_TICKS_FIELD)?;
     Ok(wardens.join(format!("{pid}-{start_ticks}.{EXTENSION}")))
@@ -80,7 +80,7 @@ fn understood(text: &[u8]) -> io::Result<Bounds> {
     let mut parts = text.splitn(2, |byte| *byte == b'\n');
     let profile = parts.next().and_then(|name| std::str::from_utf8(name).ok()?.parse::<Profile>().ok());
     let directory = parts.next().filter(|directory| directory.starts_with(b"/"));
-    let both = profile.zip(directory).ok_or_else(|| io::Error::other("its bounds are damaged"))?;
+    let both = profile.zip(directory).ok_or_else(|| io::Error::other("the process's confinement file is corrupt"))?;
     Ok(Bounds { profile: both.0, directory: OsStr::from_bytes(both.1).into() })
 }
 
@@ -89,7 +89,7 @@ const EXTENSION: &str = "confined";
 /// `starttime` in proc(5)'s list for `stat`.
 const START_TICKS_FIELD: usize = 22;
 
-/// From a process up to the one that was confined.
+/// Maximum number of ancestors to search for a confined process.
 const ANCESTORS_MAX: usize = 1024;
 
 #[cfg(test)]
@@ -116,6 +116,6 @@ mod tests {
         forget_ended(wardens.path());
         assert_eq!(fs::read_dir(wardens.path()).unwrap().count(), 1);
         fs::write(file(wardens.path(), own).unwrap(), "levitate\n/").unwrap();
-        assert!(bounds(wardens.path(), own).is_err(), "damaged bounds are no freedom");
+        assert!(bounds(wardens.path(), own).is_err(), "a corrupt file must be an error, not mean unconfined");
     }
 }

@@ -1,7 +1,7 @@
-//! What an agent says to a warden and hears from it, over the warden's socket in the run directory.
+//! The control protocol between an agent and a warden, over the warden's socket in the run directory.
 //!
-//! One frame each way at a time: the agent asks, the warden answers; `Progress` frames may come before the answer
-//! of a move. Wardens outlive agents: a restarted agent connects to the sockets that it finds.
+//! The agent sends one request at a time and the warden replies. `Progress` frames may precede the reply to a move.
+//! Wardens outlive agents, so a restarted agent reconnects to the sockets that it finds.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use transport::text::Text;
 use transport::{Epoch, KeyHash, ProcessId};
 
-/// What the home warden offers to a guest's agent, which passes it to the guest warden that it starts.
+/// The home warden's offer of a family to a guest's agent, which passes it to the guest warden that it starts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Offer {
     /// The family's first process.
@@ -21,103 +21,107 @@ pub struct Offer {
     pub command: String,
     /// The epoch that home will grant if the move commits.
     pub epoch: Epoch,
-    /// The home warden's key: the guest warden accepts exactly this one.
+    /// The home warden's key. The guest warden accepts no other.
     pub home_key: KeyHash,
-    /// What the body needs from its node.
+    /// The resources that the family needs from the guest node.
     pub needs: Needs,
 }
 
-/// What a body needs from a guest node, checked before anything is frozen.
+/// The resources that a family needs from a guest node. They are checked before anything is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Needs {
-    /// Resident bytes now.
+    /// Current resident memory in bytes.
     pub memory_bytes: u64,
-    /// Processes of the family.
+    /// Number of processes in the family.
     pub processes: u32,
-    /// Threads of the family.
+    /// Number of threads in the family.
     pub threads: u32,
-    /// The user at home.
+    /// UID of the owner at home.
     pub uid: u32,
-    /// How much it gives way to others (`nice(1)`), from 0 to 18.
+    /// The family's nice value (see `nice(1)`), from 0 to 18.
     pub nice: u8,
-    /// Processor features and state layout.
+    /// Required CPU features and register state layout.
     pub cpu: CpuNeeds,
 }
 
-/// A guest warden is up and waits for the home warden.
+/// A guest warden's acceptance of an offer: it has started and is waiting for the home warden.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Accept {
-    /// Where it listens (UDP).
+    /// UDP address on which the guest warden listens.
     pub addr: SocketAddr,
-    /// Its key.
+    /// Hash of the guest warden's key.
     pub key: KeyHash,
 }
 
 /// An agent's request to a home or guest warden.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ToWarden {
-    /// Home: look at the process without stopping it; answered by `Offer` or `Refused`.
+    /// Asks a home warden to inspect the process without stopping it. The reply is `Offer` or `Refused`.
     Prepare,
-    /// Home: move the family to the node whose warden answered `Accept`; answered by `Moved` or `Failed`.
+    /// Asks a home warden to migrate the family to the node that accepted it. The reply is `Moved` or `Failed`.
     Move {
         /// The node's name, for messages and events.
         node: String,
-        /// Its warden.
+        /// Address and key of that node's guest warden.
         accept: Accept,
     },
-    /// Home: bring the family home; answered by `Moved` or `Failed`.
+    /// Asks a home warden to bring the family home. The reply is `Moved` or `Failed`.
     Recall,
-    /// Home and guest: answered by `Status`.
+    /// Queries a home or guest warden's status. The reply is `Status`.
     Status,
-    /// Home and guest: the other warden was killed; answered by `Status`.
+    /// Notifies a home or guest warden that its peer warden was killed. The reply is `Status`.
     PeerGone {
-        /// Its key: an earlier or later one is not meant.
+        /// Key of the killed warden, which distinguishes it from earlier and later peers.
         key: KeyHash,
     },
-    /// Home and guest: this node has restarted, and nothing of what ran there is left; answered by `Status`.
+    /// Notifies a home or guest warden that a node has restarted and lost everything that ran on it. The reply is
+    /// `Status`.
     NodeGone {
-        /// Its name.
+        /// Name of the node.
         node: String,
     },
-    /// Home and guest: the agents have just met there, where the other warden may be, too; answered by `Status`. Wardens that
-    /// are older than this hang up.
+    /// Notifies a home or guest warden of the address at which the agent has just reached a node, where the peer warden
+    /// may be reachable too. The reply is `Status`. Older wardens close the connection.
     NodeAt {
-        /// Its name.
+        /// Name of the node.
         node: String,
-        /// Its present address.
+        /// Current IP address of the node.
         ip: IpAddr,
     },
-    /// Guest: answered by `Partners`. Wardens that are older than this hang up.
+    /// Asks a guest warden for its direct channel traffic. The reply is `Partners`. Older wardens close the connection.
     Partners,
-    /// Home: whether the family splits while it is away, from now on; answered at once by `Status`, also during a move.
+    /// Tells a home warden whether the family splits while it is away. The reply is `Status` and is immediate, even
+    /// during a move.
     ///
     /// In a family that splits, a process that calls `exec` stays at home unless it is the only one, and the family comes home
     /// before a process forks its third worker (see [`forking_parent`]). The setting is off in a new warden and lasts as long as
     /// the warden does. Wardens that are older than this hang up, and their families never split.
     Split(bool),
-    /// Home, after `Prepare`: answered by `Requirements`. Wardens that are older than this hang up.
+    /// Asks a home warden, after `Prepare`, for the kernel requirements. The reply is `Requirements`. Older wardens
+    /// close the connection.
     Requirements {
         /// Whether to find out the size of the rseq area, for which a process at home is stopped briefly.
         with_rseq: bool,
     },
 }
 
-/// What a family requires of a guest's kernel beyond its [`Needs`].
+/// A family's requirements on the guest's kernel, in addition to its [`Needs`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Requirements {
-    /// The highest process or thread ID, which a body keeps.
+    /// The highest process or thread ID in the family. Bodies keep their IDs at the guest.
     pub highest_id: u32,
-    /// The size with which its threads register for restartable sequences; 0 if they do not, or if it is unknown.
+    /// Size of the area that the threads registered for restartable sequences (rseq), or 0 if there is none or it is
+    /// unknown.
     pub rseq_bytes: u32,
 }
 
-/// The reason that a warden records when the family came home so that this process could fork a pool of workers.
+/// Returns the reason that a warden records when the family came home so that `parent` could fork a pool of workers.
 #[must_use]
 pub fn fork_reason(parent: u32) -> String {
     format!("{FORK_REASON}{parent}")
 }
 
-/// The process that was about to fork, if this reason for a return is a [`fork_reason`].
+/// Returns the process that was about to fork, if `reason` came from [`fork_reason`].
 #[must_use]
 pub fn forking_parent(reason: &str) -> Option<u32> {
     reason.strip_prefix(FORK_REASON)?.parse().ok()
@@ -125,41 +129,42 @@ pub fn forking_parent(reason: &str) -> Option<u32> {
 
 const FORK_REASON: &str = "the forked workers of process ";
 
-/// A warden's answer.
+/// A warden's reply to an agent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum FromWarden {
-    /// To `Prepare`.
+    /// Reply to `Prepare`: the family can migrate.
     Offer(Offer),
-    /// To `Prepare` and `Recall`: what cannot move, with its reasons; the program was not touched.
+    /// Reply to `Prepare` or `Recall`: the reasons why the family cannot migrate. The program was not affected.
     Refused(Vec<Text>),
-    /// While a move is under way, and while a large family is inspected.
+    /// Progress report, sent during a migration and while a large family is being inspected.
     Progress {
         /// Pre-copy round, from 1; 0 before the first.
         round: u32,
         /// Bytes sent so far.
         bytes: u64,
     },
-    /// The move is done.
+    /// The migration succeeded.
     Moved(MoveReport),
-    /// The move did not happen.
+    /// The migration failed.
     Failed {
-        /// What failed, where, why, what to do next.
+        /// Error message for the user: what failed, where, why, and what to do next.
         reason: Text,
-        /// The program goes on where it was; if not, it has ended.
+        /// Whether the program keeps running where it was. If not, it has exited.
         goes_on: bool,
     },
-    /// To `Status`.
+    /// Reply to `Status`.
     Status(WardenStatus),
-    /// To `Partners`: the guests at the other ends of direct ways, each with the round trips in a second since the last answer.
+    /// Reply to `Partners`: the guests at the other ends of direct channels, each with its round trips per second since
+    /// the last reply.
     Partners(Vec<(String, f64)>),
-    /// To `Requirements`.
+    /// Reply to `Requirements`.
     Requirements(Requirements),
 }
 
-/// One completed move in figures.
+/// Statistics of one completed migration.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct MoveReport {
-    /// The epoch that began.
+    /// The epoch that the migration started.
     pub epoch: Epoch,
     /// The node the family is at now.
     pub at: String,
@@ -167,57 +172,57 @@ pub struct MoveReport {
     pub bytes_sent: u64,
     /// Bytes resident at the freeze.
     pub bytes_resident: u64,
-    /// Pre-copy rounds.
+    /// Number of pre-copy rounds.
     pub rounds: u32,
-    /// Bytes that the family changed in a second while they were sent.
+    /// Bytes per second that the family dirtied during pre-copy.
     pub dirty_rate: u64,
-    /// From the first stopped thread to the first running one, in microseconds.
+    /// Downtime in microseconds, from the first stopped thread to the first running one.
     pub pause_us: u64,
-    /// From the request to the end, in microseconds.
+    /// Total duration in microseconds, from the request to completion.
     pub total_us: u64,
 }
 
 /// A warden's family, as `ps` shows it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct WardenStatus {
-    /// The warden's own process.
+    /// PID of the warden.
     pub pid: u32,
-    /// Its key.
+    /// Hash of the warden's key.
     pub key: KeyHash,
-    /// `home` or `guest`.
+    /// Whether this is a home or a guest warden.
     pub role: WardenRole,
     /// The family's first process.
     pub process: ProcessId,
     /// The home node's name.
     pub home_name: String,
-    /// Where the family is; equals `home_name` when it is at home.
+    /// Name of the node where the family runs. It equals `home_name` when the family is at home.
     pub at: String,
-    /// Of the current residence.
+    /// The current epoch.
     pub epoch: Epoch,
-    /// True while a move is under way.
+    /// Whether a migration is in progress.
     pub moving: bool,
-    /// The family's processes, first one first.
+    /// The family's processes, starting with its first process.
     pub processes: Vec<ProcessStatus>,
     /// Calls forwarded since the warden started.
     pub calls: u64,
-    /// Payload bytes of those calls, both ways.
+    /// Payload bytes of the forwarded calls, in both directions.
     pub call_bytes: u64,
-    /// Home: calls since the last move that have left something behind.
+    /// Number of calls with lasting side effects since the last migration. Only home wardens count them.
     pub effects: u64,
-    /// Calls that were refused with ENOSYS, by name with their count: what `why` tells.
+    /// Name and count of each call that was refused with ENOSYS, as shown by `homing why`.
     pub refused_calls: Vec<(String, u64)>,
 }
 
 /// One process of a family.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ProcessStatus {
-    /// The pid at home.
+    /// PID of the process at home.
     pub pid: u32,
-    /// Its pid as the warden's own node sees it: the deputy at home, the body at the guest.
+    /// PID on the warden's own node: that of the deputy at home, or of the body at the guest.
     pub local_pid: u32,
-    /// `/proc/PID/comm`.
+    /// Command name, from `/proc/PID/comm`.
     pub command: String,
-    /// Threads.
+    /// Number of threads.
     pub threads: u32,
 }
 
@@ -226,18 +231,18 @@ pub struct ProcessStatus {
 pub struct CpuTime {
     /// The family's first process.
     pub family: ProcessId,
-    /// The warden's own process.
+    /// PID of the guest warden.
     pub warden: u32,
-    /// CPU time of all bodies that the warden has had.
+    /// Total CPU time of all bodies that the warden has hosted, in milliseconds.
     pub cpu_ms: u64,
 }
 
-/// Which end of a family a warden keeps.
+/// The side of a family that a warden supervises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WardenRole {
-    /// Traces the deputy, grants epochs.
+    /// The home warden, which traces the deputies and grants epochs.
     Home,
-    /// Traces the body.
+    /// The guest warden, which traces the bodies.
     Guest,
 }
 

@@ -1,11 +1,11 @@
-//! What wardens tell each other about themselves before anything else. A word of [`handoff`](super::handoff) that an earlier
-//! version does not know is for those alone whose facts name it.
+//! The capabilities that wardens exchange when they connect. A [`handoff`](super::handoff) message that earlier
+//! versions do not know is sent only to peers that advertise support for it.
 
 use ipc_home::guest::Terms;
 use migration::vdso;
 use transport::Facts;
 
-/// Of this warden.
+/// Returns this warden's capabilities.
 pub(super) fn own() -> Facts {
     let own = vdso::Image::own();
     let version = env!("CARGO_PKG_VERSION");
@@ -26,7 +26,7 @@ pub(super) fn own() -> Facts {
     capabilities.into_iter().fold(facts, |facts, name| facts.with(name, &true))
 }
 
-/// What the other one does for a family; a guest warden has only the terms that both sides share.
+/// Returns the features that the peer supports. A guest warden uses only those that both sides share.
 pub(super) fn terms(of: &Facts) -> Terms {
     let has = |name| of.get(name).unwrap_or(false);
     Terms {
@@ -44,27 +44,29 @@ pub(super) fn terms(of: &Facts) -> Terms {
     }
 }
 
-/// Returns whether the other warden takes messages in parts and, if it is home, reports of progress and of the family's clocks.
+/// Returns whether the peer accepts multi-part messages and, if it is home, reports of progress and of the family's
+/// clocks.
 pub(super) fn has_large_moves(of: &Facts) -> bool {
     of.get(LARGE_MOVES).unwrap_or(false)
 }
 
-/// Of a home warden; `takes_back` tells whether its family comes home when it asks for that.
+/// Returns a home warden's capabilities. `accepts_recall` says whether its family may come home on its own request.
 pub(super) fn of_home(takes_back: bool) -> Facts {
     own().with(TAKES_BACK, &takes_back).with(OPEN_FAMILIES, &lets_programs_look())
 }
 
-/// Whether the kernel lets a program look into others of its user (Documentation/admin-guide/LSM/Yama.rst).
+/// Returns whether the kernel lets a process inspect other processes of its user
+/// (Documentation/admin-guide/LSM/Yama.rst).
 fn lets_programs_look() -> bool {
     std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").map_or(true, |scope| scope.trim() == "0")
 }
 
-/// The `homing` of the other one.
+/// Returns the peer's homing version.
 pub(super) fn version(of: &Facts) -> Option<String> {
     of.get(VERSION)
 }
 
-/// What the other one's kernel maps into each program.
+/// Returns the vDSO of the peer's kernel.
 pub(super) fn vdso(of: &Facts) -> Option<vdso::Image> {
     let image = vdso::Image::told(of.get(VDSO)?, of.get(VDSO_DATA).unwrap_or_default())?;
     Some(image).filter(|image| !image.bytes().is_empty())
@@ -100,6 +102,6 @@ mod tests {
                 && !terms(&own()).takes_back
         );
         assert_eq!(vdso(&Facts::default()), None);
-        assert_eq!(vdso(&Facts::default().with(VDSO, &Vec::<u8>::new())), None, "a kernel without one");
+        assert_eq!(vdso(&Facts::default().with(VDSO, &Vec::<u8>::new())), None, "an empty image means a kernel without a vDSO");
     }
 }

@@ -1,15 +1,21 @@
-//! Named instants of a move at which a warden can be made to die, or to stand still, and damage to what it sends, so that
-//! tests meet the narrow windows and the rare accidents too.
+//! Fault injection for tests: kills or stops a warden at named points of a migration, or corrupts the pages that it
+//! sends, so that tests hit narrow race windows and rare failures.
 //!
-//! `HOMING_FAIL=guest.accept:kill` in the environment of an agent has its guest wardens die by SIGKILL when they are
-//! told to complete a body; with `:stop` in place of `:kill` they stop there, once, until they are sent SIGCONT, and with
-//! `:stop 2` when it is the second time. The instants are `guest.STEP` before a step that home has asked for, `home.STEP`
-//! after a word of a guest was heard, both with the names of [`handoff`](super::handoff); `home.to STEP` before home asks
-//! a seat for a step of [`migration::travel::handoff::Ask`]; `home.recorded` and `home.committed` when an epoch may be used, and
-//! when it counts. `HOMING_FAIL=pages:damage 50` flips a bit in every fiftieth batch of pages that its wardens send.
-//! `HOMING_FAIL=kernel:old` has them do without what kernels track by themselves since Linux 6.7.
-//! `HOMING_FAIL=clocks:ahead 3` has home report its clocks three seconds ahead, as if it were suspended for so long afterwards.
-//! Without the variable nothing happens.
+//! Set `HOMING_FAIL` in an agent's environment to enable one fault. Without the variable nothing happens.
+//!
+//! - `guest.accept:kill` kills the agent's guest wardens with SIGKILL when they are told to complete a body. With
+//!   `:stop` they stop there once, until SIGCONT; with `:stop 2` they stop the second time.
+//! - `pages:damage 50` flips a bit in every fiftieth batch of pages that the wardens send.
+//! - `kernel:old` disables the kernel's write tracking, as on kernels before Linux 6.7.
+//! - `clocks:ahead 3` makes home report its clocks three seconds ahead, as if it were suspended for that long
+//!   afterwards.
+//!
+//! The failpoints are:
+//!
+//! - `guest.STEP`, before a guest performs a step, and `home.STEP`, after home receives a guest's message, with the
+//!   message names of [`handoff`](super::handoff);
+//! - `home.to STEP`, before home sends a [`migration::travel::handoff::Ask`] to a location;
+//! - `home.recorded` and `home.committed`, after an epoch has been recorded and committed.
 
 use std::env;
 use std::sync::OnceLock;
@@ -20,15 +26,16 @@ use rustix::process::{Signal, getpid, kill_process};
 
 use crate::clocks::Clocks;
 
-/// Takes in what the environment asks for.
+/// Enables the fault that the environment specifies.
 ///
 /// # Errors
-/// When it asks for what cannot be had: a test would pass without having tested.
+/// Fails if the specification is invalid, since a test would otherwise pass without testing anything.
 pub(super) fn arm() -> Result<(), String> {
     if let Ok(text) = env::var(VARIABLE) {
         let fault = parse(&text);
         let fault = fault.ok_or_else(|| {
-            format!("{VARIABLE}={text} is not `SIDE.STEP:kill [N]`, `SIDE.STEP:stop [N]`, `pages:damage N`, `clocks:ahead N` or `kernel:old`")
+            format!("invalid {VARIABLE}={text}: expected `SIDE.STEP:kill [N]`, `SIDE.STEP:stop [N]`, \
+             `pages:damage N`, `clocks:ahead N` or `kernel:old`")
         })?;
         if fault == Fault::OldKernel {
             kernel::play_old();
@@ -38,18 +45,18 @@ pub(super) fn arm() -> Result<(), String> {
     Ok(())
 }
 
-/// Dies or stands still if this is the instant.
+/// Kills or stops this process if this is the configured failpoint.
 pub(super) fn pass(side: &str, step: &str) {
     if let Some(Fault::Signal { instant, time, signal }) = FAULT.get()
         && instant.split_once('.') == Some((side, step))
         && PASSES.fetch_add(1, Ordering::Relaxed) + 1 == *time
     {
-        // It cannot fail for oneself.
+        // Signalling the own process cannot fail.
         let _ = kill_process(getpid(), *signal);
     }
 }
 
-/// Flips a bit of a batch of pages, if it is one of those that are to be damaged.
+/// Flips one bit in a batch of pages if that batch is due to be corrupted.
 pub(super) fn damage(batch: &mut [u8]) {
     if let Some(Fault::Damage(every)) = FAULT.get() {
         let number = BATCHES.fetch_add(1, Ordering::Relaxed) + 1;
@@ -66,22 +73,22 @@ pub(super) fn skew(clocks: Clocks) -> Clocks {
     Clocks { monotonic_ns: clocks.monotonic_ns + i64::from(*seconds) * 1_000_000_000, ..clocks }
 }
 
-/// What goes wrong.
+/// The fault to inject.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Fault {
-    /// The warden gets this signal.
+    /// The warden sends itself a signal at a failpoint.
     Signal {
         /// The side and the step, as `HOMING_FAIL` names them.
         instant: String,
-        /// The occurrence that counts, from 1.
+        /// The occurrence of the failpoint that triggers the signal, starting at 1.
         time: usize,
         signal: Signal,
     },
-    /// Every batch of pages of which the number is a multiple of this.
+    /// Corrupt every Nth batch of pages.
     Damage(usize),
-    /// Home reports a monotonic clock that is ahead by so many seconds.
+    /// Home reports a monotonic clock that is ahead by this many seconds.
     ClocksAhead(u16),
-    /// As if the kernel were an older one.
+    /// Behave as on a kernel older than Linux 6.7.
     OldKernel,
 }
 
@@ -109,7 +116,7 @@ fn parse(text: &str) -> Option<Fault> {
     is_instant.then(|| Fault::Signal { instant: format!("{side}.{step}"), time, signal })
 }
 
-/// Of steps, in the first release.
+/// Step names of the first release, mapped to the current ones.
 const FORMER_NAMES: [(&str, &str); 8] = [
     ("context", "accept"),
     ("freeze", "stop"),
@@ -121,16 +128,16 @@ const FORMER_NAMES: [(&str, &str); 8] = [
     ("captured", "taken"),
 ];
 
-/// What [`arm`] has taken in.
+/// The fault that [`arm`] has enabled.
 static FAULT: OnceLock<Fault> = OnceLock::new();
 
-/// How often the instant has come.
+/// Number of times that the failpoint has been reached.
 static PASSES: AtomicUsize = AtomicUsize::new(0);
 
-/// Batches sent so far, while some are to be damaged.
+/// Number of batches sent while corruption is enabled.
 static BATCHES: AtomicUsize = AtomicUsize::new(0);
 
-/// A prime, so that the flipped bit is always elsewhere.
+/// A prime multiplier that varies the position of the flipped bit.
 const SPREAD: usize = 7919;
 
 const VARIABLE: &str = "HOMING_FAIL";

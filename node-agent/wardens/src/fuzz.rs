@@ -1,4 +1,4 @@
-//! Hostile bytes for wardens: what the other one says about a move or a way, and which pages it wants.
+//! Fuzzes the decoders for messages between wardens: handoff, direct channel and page fetch messages.
 
 use std::time::Duration;
 

@@ -1,38 +1,38 @@
-//! What home warden and guest warden say to each other about moves, on the control stream.
+//! The migration messages that home and guest wardens exchange on the control stream.
 //!
 //! ```text
 //! home                                    guest
-//!  Facts                     ───────────▶
-//!                            ◀───────────  Facts
-//!  Prepare(a new epoch)      ───────────▶
+//! Capabilities               ◀──────────▶  Capabilities
+//! Prepare(a new epoch)       ───────────▶
 //!                            ◀───────────  AskClocks  ┐ several times
-//!  Clocks                    ───────────▶             ┘ makes the family's namespaces
+//! Clocks                     ───────────▶             ┘ creates the family's namespaces
 //!                            ◀───────────  Prepared(where pages go)
-//!  mappings, rounds of pages ═══════════▶   builds empty processes, fills them
-//!  [home stops the program]
-//!  the rest of the pages     ═══════════▶
-//!  Accept(registers, ...)    ───────────▶   completes them once every page is there
+//! mappings, rounds of pages  ═══════════▶   builds stub processes and fills them
+//! [home freezes the program]
+//! the remaining pages        ═══════════▶
+//! Accept(registers, ...)     ───────────▶   completes the bodies once every page has arrived
 //!                            ◀───────────  Accepted
-//!  [home commits: this epoch counts]
-//!  Start                     ───────────▶   runs
+//! [home commits the new epoch]
+//! Start                      ───────────▶   runs
 //!                            ◀───────────  Runs
-//!  [now what is left where it was is let go; until here the family can be taken back]
+//! [the source releases its copy; until here the migration can be rolled back]
 //!
-//!  Copy(to home or next guest)──────────▶
+//! Copy(to home or next guest) ──────────▶
 //!            ◀══════════════ mappings, rounds of pages
 //!                            ◀───────────  Copied
-//!  Stop                      ───────────▶   stops every thread
+//! Stop                       ───────────▶   stops every thread
 //!                            ◀───────────  Stopped
-//!  Take                      ───────────▶
+//! Take                       ───────────▶
 //!            ◀══════════════ the rest of the pages
 //!                            ◀───────────  Taken(registers, ...)
-//!  Discard                   ───────────▶   ends
-//!  or, if the move did not happen:
-//!  GoOn(a new epoch)         ───────────▶   goes on
+//! Discard                    ───────────▶   exits
+//! or, if the migration was aborted:
+//! Resume(a new epoch)        ───────────▶   resumes
 //!                            ◀───────────  Runs
 //! ```
-//! Each step has the name that it has in [`migration::travel::handoff`]. What home asks for when is what `ipc_home::residence`
-//! says, what a guest does about it what `migration::travel::handoff::Keeper` says. Each deed and each answer names its epoch.
+//! The steps have the same names as in [`migration::travel::handoff`]. `ipc_home::residence` decides when home sends
+//! each request, and `migration::travel::handoff::Keeper` decides how a guest handles it. Every request and reply
+//! carries its epoch.
 
 mod meaning;
 
@@ -51,215 +51,215 @@ use super::bulk::Sent;
 use super::clocks::Clocks;
 use super::parts::Part;
 
-/// From the home warden to a guest warden.
+/// A control message from the home warden to a guest warden.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum ToGuest {
-    /// Make room for the family.
+    /// Prepare to receive the family.
     Prepare {
-        /// The epoch that will begin.
+        /// The epoch that starts if the migration commits.
         epoch: Epoch,
-        /// The address range that is homing's own in every process.
+        /// The address range that homing reserves in every process.
         foothold: Foothold,
-        /// Stands in every frame of its memory.
+        /// Transfer ID, included in every memory frame.
         transfer: u64,
-        /// Whoever sends the pages, if it is not home.
+        /// Key of the guest warden that sends the pages, or `None` if home sends them.
         pages_from: Option<KeyHash>,
-        /// For how long the family lives on without a word from home.
+        /// How long the family may live without contact with home.
         lease: Duration,
     },
-    /// Everything that is not memory.
+    /// Complete the bodies from this image, which holds all state except memory.
     Accept {
-        /// As prepared.
+        /// The epoch from `Prepare`.
         epoch: Epoch,
-        /// What it must come to with the memory.
+        /// Expected digest of the image and its memory.
         digest: Digest,
-        /// The family.
+        /// The captured state of the family.
         family: FamilyImage,
-        /// The transfer that brings its memory.
+        /// ID of the transfer that carries the memory.
         transfer: u64,
     },
-    /// The family counts there from now on: run.
+    /// The migration is committed: start the family.
     Start {
-        /// As prepared.
+        /// The epoch from `Prepare`.
         epoch: Epoch,
     },
-    /// Send memory there while the family runs.
+    /// Pre-copy memory to the destination while the family runs.
     Copy {
-        /// The present one.
+        /// The current epoch.
         epoch: Epoch,
-        /// Where to.
+        /// Address of the memory receiver.
         pages: SocketAddr,
-        /// Whose key it has.
+        /// Key hash of the memory receiver.
         key: KeyHash,
-        /// Stands in every frame.
+        /// Transfer ID, included in every memory frame.
         transfer: u64,
-        /// False: only get ready to; nothing can be taken in yet.
+        /// Whether to send pre-copy rounds. If false, only connect, because the receiver cannot accept pages yet.
         rounds: bool,
     },
     /// Stop every thread.
     Stop {
-        /// The present one.
+        /// The current epoch.
         epoch: Epoch,
-        /// The family comes home, where calls in pieces cannot go on.
+        /// Whether the destination is home, where split calls cannot be continued.
         to_home: bool,
     },
-    /// Send what has changed since to the same place.
+    /// Capture the family, and send the memory that changed since `Copy` to the same receiver.
     Take {
-        /// The present one.
+        /// The current epoch.
         epoch: Epoch,
-        /// Stands in every frame.
+        /// Transfer ID, included in every memory frame.
         transfer: u64,
     },
-    /// Go on: the move did not happen.
+    /// Resume the family, because the migration was aborted.
     GoOn {
-        /// In which it was asked to leave.
+        /// The epoch in which the aborted migration was requested.
         former: Epoch,
-        /// In an epoch of its own, so that nothing that was said before is taken for what is said from now on.
+        /// A new epoch, so that earlier messages cannot be mistaken for later ones.
         epoch: Epoch,
     },
-    /// The family is elsewhere: end.
+    /// Kill the bodies and exit, because the family runs elsewhere.
     Discard {
-        /// What is here of this epoch or an earlier one.
+        /// Applies to bodies of this epoch or an earlier one.
         epoch: Epoch,
     },
-    /// A process of the family has a new program: this replaces its body.
+    /// A process of the family has called `execve`: replace its body with this one.
     NewProgram {
-        /// The process.
+        /// The captured state of the new program.
         image: Box<ProcessImage>,
-        /// The transfer that brings its memory.
+        /// ID of the transfer that carries the memory.
         transfer: u64,
-        /// What it must come to with the memory.
+        /// Expected digest of the image and its memory.
         digest: Digest,
     },
-    /// A process of the family runs at home from now on, or is gone: end its body.
+    /// Kill one body, because its process has exited or now runs at home.
     End {
-        /// The process.
+        /// PID of the process.
         pid: u32,
-        /// The transfer of a program that was to run there, and does not.
+        /// The transfer of a new program that will no longer run at the guest, if any.
         transfer: Option<u64>,
     },
-    /// The answer to `AreYouThere`.
+    /// The reply to `Ping`. Home also sends it to probe a silent link.
     Here,
-    /// The answer to `AskClocks`.
+    /// The reply to `AskClocks`.
     Clocks {
-        /// Its number.
+        /// ID of the query.
         question: u64,
-        /// Home's clocks between question and answer.
+        /// Home's clocks, read between the query and this reply.
         clocks: Clocks,
     },
-    /// What home's warden is and can do, as its first words, from version 2 on.
+    /// The home warden's version and capabilities. This is its first message, since protocol version 2.
     Facts(Facts),
-    /// Of the processes of the `Accept` that follows. For guests whose facts name supplements.
+    /// Supplements for the processes of the following `Accept`. Sent only to guests with the supplements capability.
     Supplements(Vec<Facts>),
-    /// Nobody can open the shared memory of these numbers any more: give back what nobody has mapped.
+    /// These shared memory objects can no longer be opened: free those that no process has mapped.
     Release(Vec<u64>),
-    /// The family has ended, and this shared memory outlives it: send the next stretch that was written.
+    /// Send the next written range of a shared memory object that outlives the exited family.
     ReadShared {
-        /// Its number.
+        /// ID of the shared memory object.
         memory: u64,
-        /// Home has what lies before this offset.
+        /// Offset to continue from. Home already has everything before it.
         from: u64,
     },
-    /// About a direct way. For guests whose facts name ways.
+    /// A command for a direct channel. Sent only to guests with the direct channel capability.
     Way(WayId, Order),
-    /// A piece of a large message. For guests with the capability.
+    /// One part of a large message. Sent only to guests with the large moves capability.
     Part(Part),
 }
 
-/// From a guest warden to the home warden.
+/// A control message from a guest warden to the home warden.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum ToHome {
-    /// There is room for the family.
+    /// The guest is ready to receive the family.
     Prepared {
-        /// As asked.
+        /// The epoch from `Prepare`.
         epoch: Epoch,
-        /// Where the pages go.
+        /// Address to which the pages must be sent.
         pages: SocketAddr,
     },
-    /// The body is complete and stands still.
+    /// The bodies are complete and still frozen.
     Accepted {
-        /// As prepared.
+        /// The epoch from `Prepare`.
         epoch: Epoch,
-        /// What it has come to.
+        /// Digest of the received image and memory.
         digest: Digest,
     },
-    /// It runs.
+    /// The family is running.
     Runs {
-        /// In which epoch.
+        /// The epoch in which the family runs.
         epoch: Epoch,
     },
-    /// Further rounds would not make the rest smaller.
+    /// Pre-copy has finished, because further rounds would not shrink the remaining memory.
     Copied {
-        /// The present one.
+        /// The current epoch.
         epoch: Epoch,
-        /// Of which transfer.
+        /// ID of the transfer.
         transfer: u64,
-        /// What was sent.
+        /// Statistics of the pre-copy rounds.
         sent: Sent,
     },
-    /// Every thread stands still.
+    /// Every thread has stopped.
     Stopped {
-        /// The present one.
+        /// The current epoch.
         epoch: Epoch,
     },
-    /// Everything that is not memory; the memory is on its way.
+    /// The captured family. Its memory has been sent separately.
     Taken {
-        /// The present one.
+        /// The current epoch.
         epoch: Epoch,
-        /// What the family must come to.
+        /// Digest of the image and its memory, which the destination must match.
         digest: Digest,
-        /// The family.
+        /// The captured state of the family, without its memory.
         family: FamilyImage,
-        /// What was sent since every thread stands still.
+        /// Statistics of the memory sent after the freeze.
         sent: Sent,
     },
-    /// A new program runs.
+    /// A new program has started at the guest.
     ProgramRuns {
-        /// By which it has come.
+        /// ID of the transfer that carried the program.
         transfer: u64,
     },
-    /// It could not be built here.
+    /// A new program could not be built at the guest.
     ProgramFailed {
-        /// By which it has come.
+        /// ID of the transfer that carried the program.
         transfer: u64,
-        /// What building it said.
+        /// The error message.
         reason: Text,
     },
-    /// Calls refused here so far, by name.
+    /// Name and count of each system call that this guest has refused so far.
     Refused(Vec<(String, u64)>),
-    /// Something could not be done; what was asked before still holds.
+    /// A step failed. The effects of earlier steps remain.
     Failed {
-        /// The step that was asked for.
+        /// The request that failed.
         ask: Ask,
-        /// What was in its way.
+        /// The error message.
         reason: Text,
     },
-    /// What time is it at home? With the question's number.
+    /// Queries home's clocks. The value is the ID of the query.
     AskClocks(u64),
-    /// Nothing was heard of home for a while: an answer would show that it is there, and have both sides repeat at once
-    /// what was lost, long before QUIC's own timers would.
+    /// Probes a home that has been silent for a while. A reply proves that home is reachable, and makes both sides
+    /// retransmit lost packets long before QUIC's own timers would.
     AreYouThere,
-    /// The guest's kernel has killed a process of the family for want of memory.
+    /// The guest's OOM killer has killed a process of the family.
     OutOfMemory,
-    /// The answer to home's facts: those of the guest's warden.
+    /// The guest warden's capabilities, in reply to home's.
     Facts(Facts),
-    /// A thread stands before a call that only the program itself can make, at home: take the family back. For homes whose facts
-    /// say that they do.
+    /// Requests a recall, because a thread is blocked at a call that only the program itself can make at home. Sent
+    /// only to homes that accept recalls.
     ComeHome {
-        /// The call, or the use of one.
+        /// Description of the call or feature that needs home.
         what: Text,
     },
-    /// Of the processes of the `Taken` that follows. For homes whose facts name supplements.
+    /// Supplements for the processes of the following `Taken`. Sent only to homes with the supplements capability.
     Supplements(Vec<Facts>),
-    /// The answer to `Release`: these are given back.
+    /// The reply to `Release`: these objects have been freed.
     Released(Vec<u64>),
-    /// The answer to `ReadShared`; none for memory that has never come here.
+    /// The reply to `ReadShared`, or `None` if this guest never had the object.
     Shared(Option<Stretch>),
-    /// This descriptor is busy: a direct way would pay. For homes whose facts name ways.
+    /// Requests a direct channel for a heavily used descriptor. Sent only to homes with the direct channel capability.
     Wish(Descriptor),
-    /// About a direct way.
+    /// A report about a direct channel.
     Way(WayId, Report),
-    /// A piece of a large message. For homes with the capability, as are the next two.
+    /// One part of a large message. This and the next two are sent only to homes with the large moves capability.
     Part(Part),
     /// The current step is still transferring memory.
     Progress,
@@ -267,7 +267,7 @@ pub(super) enum ToHome {
     StoppedAt(Clocks),
 }
 
-/// A part of shared memory. Between what was asked for and its start all is zero.
+/// A chunk of shared memory. The bytes between the requested offset and `start` are zero.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Stretch {
     pub(super) start: u64,

@@ -1,28 +1,28 @@
-//! The lease as a rule without clock and socket: what follows for a family from how long the other warden was silent.
+//! The lease rules as pure functions: what happens to a family depending on how long the peer warden has been silent.
 //!
-//! What counts is an answer to a question of one's own: a line may carry only what comes. None of this decides what counts of
-//! a program: home executes no call of a body that does not, and runs no second one. It only saves the guest from computing
-//! for nobody, and whoever waits for the program from waiting for ever.
+//! Only acknowledgements of a warden's own probes count, because a link may work in one direction only. The lease does
+//! not decide which body is valid: home never executes calls of a stale body, and never runs a second one. It only
+//! saves the guest from useless computation, and processes that wait for the program from waiting forever.
 
 use std::time::Duration;
 
-/// Whether the other warden has answered lately.
+/// The state of the link to the peer warden, by how long it has been silent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Contact {
-    /// It has.
+    /// The peer has responded recently.
     Kept,
-    /// Not for as long as an idle connection is quiet: it is to be asked.
+    /// Silent for one keep-alive interval, so the peer should be probed.
     Quiet,
-    /// It was asked, and has not answered.
+    /// The peer was probed and has not responded.
     Doubtful,
-    /// Not for 0.8 of the lease.
+    /// Silent for 80 % of the lease.
     Lost,
-    /// Not for the whole lease.
+    /// Silent for the whole lease.
     Over,
 }
 
 impl Contact {
-    /// What it is when the last question that was answered was asked so long ago.
+    /// Returns the link state when the last acknowledged probe was sent `silence` ago.
     #[must_use]
     pub fn after(silence: Duration, lease: Duration) -> Contact {
         match silence {
@@ -35,36 +35,36 @@ impl Contact {
     }
 }
 
-/// How long home waits for an answer before it takes a body for gone. The guest may have had an answer to a later question
-/// than home; it must have ended the body by then all the same.
+/// Returns how long home waits before it considers a body lost. The guest's last acknowledged probe may be later than
+/// home's, and it must still have killed the body by then.
 #[must_use]
 pub fn patience_of_home(lease: Duration) -> Duration {
     lease + keep_alive(lease) * 2
 }
 
-/// Whether a family stands still for want of a home.
+/// Whether a family is paused because home is unreachable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Hold {
-    /// No.
+    /// The family is not paused.
     #[default]
     None,
-    /// It shall, as soon as nothing stands in the way.
+    /// The family should be paused as soon as it can be frozen.
     Due,
-    /// It does.
+    /// The family is paused.
     Holds,
 }
 
-/// What becomes of a family.
+/// A change to a family's pause state that the warden must carry out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
-    /// It is to stand still: [`Hold::Holds`] once it does.
+    /// Pause the family. The state becomes [`PauseState::Paused`] once it has stopped.
     StandStill,
-    /// It goes on.
+    /// Resume the family.
     GoOn,
 }
 
 impl Hold {
-    /// What follows from how home was heard of.
+    /// Updates the state for the current link state, and returns the action to take.
     pub fn step(&mut self, contact: Contact) -> Option<Turn> {
         let (next, turn) = match (contact, *self) {
             (Contact::Lost | Contact::Over, Hold::None) => (Hold::Due, Some(Turn::StandStill)),
@@ -77,14 +77,16 @@ impl Hold {
     }
 }
 
-/// Whether home lets a family go on where it was, since it has never run here and home has answered nothing for so long: then
-/// there is nothing to be lost. On a slow line that is full of the family's memory, answers take seconds.
+/// Returns whether a guest should give up a family that has never run there, because home has been silent for too long.
+/// Nothing is lost, since home resumes it at its source. The timeout allows for replies that take seconds on a link
+/// saturated by the memory transfer.
 #[must_use]
 pub fn is_forsaken(has_run: bool, silence: Duration) -> bool {
     !has_run && silence >= UNBORN_PATIENCE
 }
 
-/// When to look again: more often than an idle connection is asked, or answers that come in time would seem late.
+/// Returns the interval until the next check. It is shorter than the keep-alive interval, or timely replies would seem
+/// late.
 #[must_use]
 pub fn pause(contact: Contact, lease: Duration) -> Duration {
     let usual = keep_alive(lease) / 2;
@@ -94,23 +96,23 @@ pub fn pause(contact: Contact, lease: Duration) -> Duration {
     }
 }
 
-/// How often an idle connection shows that it lives, where a lease of this length runs.
+/// Returns the keep-alive interval of an idle connection for this lease.
 #[must_use]
 pub fn keep_alive(lease: Duration) -> Duration {
     KEEP_ALIVE.min(lease / 6)
 }
 
-/// Of the lease, after which the family stands still.
+/// The fraction of the lease, in tenths, after which the family is paused.
 const TENTHS_OF_LEASE: u32 = 8;
 
-/// For home, where nothing has run yet.
+/// How long a guest waits for a silent home if the family has not run there yet.
 const UNBORN_PATIENCE: Duration = Duration::from_secs(10);
 
-/// Between two questions to a home that says nothing. They are small; only where the connection had as much under way as it
-/// may when the link was cut they wait for QUIC's own timers.
+/// Interval between probes to a silent home. Probes are small, and wait for QUIC's own timers only if the congestion
+/// window was full when the link failed.
 pub const ASK_PAUSE: Duration = Duration::from_millis(250);
 
-/// Of an idle connection, unless its lease is a short one.
+/// Keep-alive interval of an idle connection, unless the lease is short.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
@@ -121,7 +123,7 @@ mod tests {
     fn a_body_stands_still_before_home_gives_it_up_though_its_clock_is_slow_by_a_tenth() {
         for seconds in [5, 10, 120, 7200] {
             let lease = Duration::from_secs(seconds);
-            // An answer counts from before its question was sent, so only the last look can be late.
+            // Silence is measured from before the probe was sent, so only the last check can be late.
             let latest = lease / 10 * TENTHS_OF_LEASE + pause(Contact::Doubtful, lease);
             assert!(latest * 10 / 9 < lease, "{latest:?} of {lease:?}");
         }
@@ -135,13 +137,13 @@ mod tests {
         assert_eq!(seen, [Kept, Kept, Quiet, Quiet, Doubtful, Doubtful, Lost, Lost, Over]);
     }
 
-    /// A line that carries what one side sends and not what the other does, from one instant on.
+    /// Models a link that starts dropping packets in one direction only.
     #[test]
     fn home_gives_up_behind_the_guest_whoever_is_not_heard() {
         for seconds in [5, 10, 120] {
             let lease = Duration::from_secs(seconds);
-            // Both ask whenever they have not been answered for as long as an idle connection is quiet, and look twice as
-            // often: the last question that was answered is at most so much older at home than at the guest.
+            // Both sides probe after one keep-alive interval of silence and check twice as often, which bounds how much
+            // older home's last acknowledged probe is than the guest's.
             let skew = keep_alive(lease) + pause(Contact::Quiet, lease);
             let guest_ends = lease + pause(Contact::Lost, lease);
             assert!(patience_of_home(lease) >= guest_ends + skew - keep_alive(lease) / 2, "{seconds} s");

@@ -1,4 +1,4 @@
-//! The way to the other warden of a family: whether it answers.
+//! Monitors whether the family's other warden still responds.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -10,19 +10,19 @@ use transport::endpoint::{Connection, WardenEndpoint};
 
 use super::lease::{self, Contact};
 
-/// What is known of it, while somebody looks now and then.
+/// Handle to the task that periodically checks the link to the other warden.
 #[derive(Clone, Debug)]
 pub(super) struct Link {
-    /// When the last question was asked that was answered.
+    /// Send time of the most recent probe that was acknowledged.
     answered: Rc<Cell<Instant>>,
     again: Rc<Notify>,
-    /// For how long the family lives on without an answer.
+    /// How long the family survives without a reply from the peer.
     pub(super) lease: Duration,
 }
 
 impl Link {
-    /// Looks until the connection is over, and tells how it is: now and then while all is well, and every quarter of a second
-    /// while it is not. Whoever is told is the one who asks.
+    /// Starts a task that checks the link until the connection closes: occasionally while it is healthy, and every 250
+    /// ms while it is not. `report` receives the link state and is responsible for sending probes.
     pub(super) fn watch(
         endpoint: Rc<WardenEndpoint>,
         connection: Connection,
@@ -41,7 +41,7 @@ impl Link {
                     () = sleep(lease::pause(before, lease)) => {}
                     () = again.notified() => {}
                 }
-                // Nothing is known of a way that is new.
+                // A new network path has no acknowledgement yet, so keep the previous time.
                 let last = endpoint.answered(&connection).unwrap_or(answered.get());
                 answered.set(last.max(answered.get()));
                 let contact = Contact::after(answered.get().elapsed(), lease);
@@ -55,12 +55,12 @@ impl Link {
         link
     }
 
-    /// An answer may have come: looks at once.
+    /// Triggers an immediate check, because a reply may have arrived.
     pub(super) fn look(&self) {
         self.again.notify_one();
     }
 
-    /// For how long no question was answered.
+    /// Returns the time since the last acknowledged probe was sent.
     pub(super) fn silence(&self) -> Duration {
         self.answered.get().elapsed()
     }

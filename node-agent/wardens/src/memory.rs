@@ -1,6 +1,6 @@
-//! Memory as it travels: on the pages connection in the order of sending, and on the fetch stream when it is asked for.
+//! Messages that transfer memory: pushed in order on the pages connection, or requested on the fetch stream.
 //!
-//! Mappings and pages share one stream, so that each page comes behind the mapping that it belongs to.
+//! Mappings and pages share one stream, so that a page always arrives after the mapping that contains it.
 
 use migration::travel::image::{Backing, Layout, Vma};
 use migration::travel::pages::Run;
@@ -9,63 +9,63 @@ use transport::text::Text;
 
 use crate::parts::Part;
 
-/// On the fetch stream: a guest asks for pages of a mapping that home has.
+/// A guest's request, on the fetch stream, for pages of a mapping that home holds.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Fetch {
-    /// The process.
+    /// PID of the process that needs the pages.
     pub pid: u32,
-    /// Which ones.
+    /// The requested page range.
     pub pages: Run,
 }
 
-/// Home's answer; the pages are the frame's tail.
+/// Home's reply to a fetch request. The pages are in the frame's tail.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Fetched {
-    /// As asked.
+    /// PID from the request.
     pub pid: u32,
-    /// As asked.
+    /// Start address from the request.
     pub start: u64,
 }
 
-/// On the pages connection.
+/// A message on the pages connection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Memory {
-    /// From here on a process has these mappings.
+    /// Sets the mappings of a process for the pages that follow.
     Layout {
-        /// Of which transfer it is a part: those of one that was given up are not wanted any more.
+        /// Transfer ID. Messages of an aborted transfer are ignored.
         transfer: u64,
-        /// The process at home, or [shared memory](SHARED).
+        /// Home PID of the process, or the ID of a [shared memory object](FIRST_SHARED_ID).
         pid: u32,
-        /// Which ones.
+        /// The new mappings.
         plan: Plan,
     },
-    /// The frame's tail holds pages.
+    /// A batch of pages, whose contents are in the frame's tail.
     Batch {
-        /// As above.
+        /// Transfer ID.
         transfer: u64,
-        /// The process at home.
+        /// Home PID of the process.
         pid: u32,
-        /// Which pages, in the order of the tail.
+        /// Page ranges, in the order of their contents in the tail.
         runs: Vec<Run>,
-        /// The tail is an lz4 block that holds so many bytes; 0: it is not compressed.
+        /// Uncompressed size if the tail is an lz4 block; 0 if it is not compressed.
         unpacked_bytes: u32,
-        /// What the pages must come to (`migration::travel::digest`).
+        /// Expected digest of the pages (`migration::travel::digest`).
         digest: u64,
-        /// They have arrived damaged before: what the transfer must come to does not count them twice.
+        /// Whether the pages are resent after arriving corrupted. The transfer's digest does not count them twice.
         again: bool,
     },
-    /// The receiver answers with `Placed` when everything before this is in place.
+    /// A barrier: the receiver replies with a `MarkAck` once it has applied all earlier messages.
     Mark {
-        /// As above.
+        /// Transfer ID.
         transfer: u64,
-        /// Its number, which the answer repeats.
+        /// Sequence number of the mark, echoed in the reply.
         number: u64,
     },
-    /// That was all: a mark behind which the transfer is whole, unless something must be sent again.
+    /// The final mark: the transfer is complete unless some pages must be resent.
     Complete {
-        /// As above.
+        /// Transfer ID.
         transfer: u64,
-        /// As above.
+        /// Sequence number of the mark, echoed in the reply.
         number: u64,
     },
     /// A piece of a `Layout` that exceeds a frame. Only for homes that name the capability.
@@ -78,7 +78,7 @@ pub(super) enum Memory {
 }
 
 impl Memory {
-    /// Of which transfer it is a part.
+    /// Returns the ID of the transfer that this message belongs to.
     #[must_use]
     pub(super) fn transfer(&self) -> u64 {
         match self {
@@ -91,21 +91,21 @@ impl Memory {
     }
 }
 
-/// The mappings that a process must have before more of its pages can be put in place.
+/// The mappings that a process needs before more of its pages can be written.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
-    /// All of them.
+    /// The complete memory layout.
     pub layout: Layout,
-    /// What came for it before, if anything, belongs to a former program.
+    /// Whether any memory received earlier for this process belongs to a previous program (before `execve`).
     pub fresh: bool,
-    /// Pages that hold nothing: those that were sent before, and one in each sparse block, which must not become a huge page.
+    /// Empty pages: those that were sent earlier, and one in each sparse block to keep it from becoming a huge page.
     pub gone: Vec<Run>,
-    /// The process stands still: these are final.
+    /// Whether the process is frozen, which makes this layout final.
     pub still: bool,
 }
 
 impl Plan {
-    /// The number and the size of shared memory, if that is what is announced.
+    /// Returns the ID and size of the shared memory object, if this layout announces one.
     #[must_use]
     pub(super) fn shared(&self) -> Option<(u64, u64)> {
         match self.layout.vmas[..] {
@@ -117,17 +117,17 @@ impl Plan {
     }
 }
 
-/// Where a process is named, numbers from here on stand for shared memory, in the order in which a transfer brings it. The kernel
-/// gives no process such a one.
+/// In a PID field, values from this one up identify shared memory objects, numbered in transfer order. The kernel never
+/// assigns a PID this large.
 pub(super) const SHARED: u32 = 1 << 30;
 
-/// The receiver's answer to a mark.
+/// The receiver's acknowledgement of a mark.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Placed {
-    /// The mark.
+    /// Sequence number of the mark.
     pub number: u64,
-    /// Why the transfer is of no use, if it is not.
+    /// The reason why the transfer failed, if it did.
     pub failure: Option<Text>,
-    /// Pages that did not come to their digest, by process, since the last mark: to be sent again.
+    /// Pages that failed the digest check since the last mark and must be resent, by process.
     pub damaged: Vec<(u32, Vec<Run>)>,
 }

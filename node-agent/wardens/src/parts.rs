@@ -14,7 +14,7 @@ pub(super) struct Part {
     pub(super) is_last: bool,
 }
 
-/// Returns the frames that carry a message: the message itself if it is small or the peer does not take parts.
+/// Returns the frames that carry a message: the message itself if it is small or the peer does not support parts.
 ///
 /// # Errors
 /// If the message is too large for this peer.
@@ -41,18 +41,19 @@ pub(super) fn split<T: Serialize + DeserializeOwned>(
 pub(super) struct Assembly(Vec<u8>);
 
 impl Assembly {
-    /// Returns the message after its last part. One that cannot be decoded is dropped, so the step that waits for it times out.
+    /// Appends a part, and returns the message after its last part. A message that cannot be decoded is dropped, so the
+    /// step that waits for it times out.
     pub(super) fn add<T: DeserializeOwned>(&mut self, part: &Part) -> Option<T> {
         // One byte above the limit is enough for the decoder to refuse the message.
         let room = LONG_BYTES_MAX + 1 - self.0.len();
         self.0.extend_from_slice(&part.bytes[..part.bytes.len().min(room)]);
         let bytes = part.is_last.then(|| std::mem::take(&mut self.0))?;
         let message = wire::decode_long_message(&bytes);
-        message.inspect_err(|error| tracing::error!(%error, "cannot decode a message in parts")).ok()
+        message.inspect_err(|error| tracing::error!(%error, "cannot decode a multi-part message")).ok()
     }
 }
 
-/// A message of this size always fits a frame, although a decoder counts up to eight bytes for each encoded one.
+/// Size of a part. It always fits in a frame, although the decoder counts up to eight bytes for each encoded byte.
 const PART_BYTES: usize = MESSAGE_BYTES_MAX / 8;
 
 #[cfg(test)]
@@ -65,7 +66,7 @@ mod tests {
     use crate::handoff::ToGuest;
 
     fn family(threads: usize) -> FamilyImage {
-        // The XSAVE area of a processor with AMX.
+        // The XSAVE area of a CPU with AMX.
         let thread = ThreadImage { xstate: vec![7; 11_008], ..ThreadImage::default() };
         FamilyImage { processes: vec![ProcessImage { threads: vec![thread; threads], ..Default::default() }] }
     }
@@ -81,7 +82,7 @@ mod tests {
         let mut assembly = Assembly::default();
         let received = frames(4096, true).unwrap().into_iter().filter_map(|frame| {
             wire::check(&frame).unwrap();
-            let ToGuest::Part(part) = frame else { panic!("not a part") };
+            let ToGuest::Part(part) = frame else { panic!("expected a Part frame") };
             assembly.add(&part)
         });
         let received: Vec<ToGuest> = received.collect();

@@ -1,22 +1,24 @@
-//! Rights that a program has and its user does not: whoever is root where its body is could use them at its home.
+//! Detects programs that have more privileges than their user. Root on the guest node could abuse those privileges at
+//! home.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use machine::proc::{self, Process};
 
-/// Which ones these are, if any; `user` is the one for whom it was offered.
+/// Describes the privileges that `process` has beyond those of `user`, for whom it is being migrated, if there are any.
 pub(super) fn beyond(user: Option<u32>, process: &Process) -> Option<&'static str> {
     let is_anothers = user.is_some_and(|user| !process.belongs_to(user));
-    process.privilege().or(is_anothers.then_some("it runs with the rights of another user"))
+    process.privilege().or(is_anothers.then_some("it runs with the privileges of another user"))
 }
 
-/// Whether the user may see the memory of a program that runs on, and could have started another one a moment ago.
+/// Returns whether the user may read the memory of a running process, which may just have executed another program.
 pub(super) fn may_see(user: u32, pid: u32) -> bool {
-    // The kernel gives the files of a program with more rights to root, and says so ten times faster than what they are.
+    // The kernel makes root the owner of a privileged program's /proc files. Checking that is ten times faster than
+    // reading the credentials.
     let owner = fs::metadata(format!("/proc/{pid}/status")).map(|status| status.uid());
     owner.is_ok_and(|owner| owner == user)
-        // Those of one that keeps others from looking into it, too.
+        // Root also owns the files of a non-dumpable process, so fall back to the credentials.
         || proc::process(pid).is_some_and(|process| beyond(Some(user), &process).is_none())
 }
 

@@ -1,4 +1,4 @@
-//! What a warden is told by the agent that starts it.
+//! Settings that an agent passes to the wardens that it starts.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -7,35 +7,35 @@ use std::time::Duration;
 
 use transport::NodeId;
 
-/// Which end of a family a warden keeps.
+/// The side of a family that a warden manages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// The deputies.
+    /// The home side, which manages the deputies.
     Home {
-        /// The family's first process.
+        /// PID of the family's first process.
         pid: u32,
     },
-    /// The bodies.
+    /// The guest side, which manages the bodies.
     Guest,
 }
 
-/// What holds for both ends.
+/// Settings common to home and guest wardens.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Where it listens for its agent: a file of the run directory's `wardens`.
+    /// Path of the control socket that the agent connects to, in `wardens` below the run directory.
     pub control: PathBuf,
-    /// The address of its UDP socket.
+    /// IP address to bind the warden's UDP socket to.
     pub ip: IpAddr,
-    /// The UDP ports it may use.
+    /// UDP ports that the warden may use.
     pub ports: RangeInclusive<u16>,
     /// This node's name.
     pub node_name: String,
-    /// This node.
+    /// This node's ID.
     pub node_id: NodeId,
-    /// Processes of uid 0 may move.
+    /// Whether processes of uid 0 may migrate.
     pub allow_root: bool,
-    /// For how long this node's families live on that are out of reach.
+    /// How long this node's families survive while their guest is unreachable.
     pub lease: Duration,
-    /// What a family from elsewhere may take of this node's memory, in bytes.
+    /// Memory limit for a family from another home, in bytes.
     pub family_memory: u64,
 }

@@ -1,4 +1,4 @@
-//! Frames in and out of one stream as events: a task per direction, so that nobody waits for a peer.
+//! Frame I/O on one stream, with a task for each direction so that the event loop never blocks on a peer.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use transport::frame::{FrameError, FrameReceiver, FrameSender};
 use super::backlog::{Load, Stream};
 use super::common::describe;
 
-/// Sends frames of one kind in order; dropping it finishes the stream.
+/// A queue that sends frames of one type in order. Dropping it finishes the stream.
 #[derive(Debug)]
 pub(super) struct Outbox<T> {
     frames: mpsc::UnboundedSender<(T, Bytes, Load)>,
@@ -19,18 +19,19 @@ pub(super) struct Outbox<T> {
 }
 
 impl<T: Serialize + 'static> Outbox<T> {
-    /// Starts the writing task of a stream.
+    /// Starts the task that writes to the stream.
     pub(super) fn new(mut sender: FrameSender, backlog: Arc<Stream>) -> Outbox<T> {
         let (outbox, mut frames) = mpsc::unbounded_channel::<(T, Bytes, Load)>();
         tokio::task::spawn_local(async move {
             while let Some((message, tail, _load)) = frames.recv().await {
                 match sender.send_bytes(&message, tail).await {
                     Ok(()) => {}
-                    // Nothing of it was sent; whoever waits for it learns in time that it does not come.
+                    // No part of the message was sent, so the stream stays usable. The side that expects the message
+                    // times out.
                     Err(error @ FrameError::Message(_)) => {
-                        tracing::error!(error = describe(error), "a message cannot be sent");
+                        tracing::error!(error = describe(error), "cannot send a message");
                     }
-                    Err(error) => return tracing::debug!(%error, "a stream has ended"),
+                    Err(error) => return tracing::debug!(%error, "stopped writing to a stream"),
                 }
             }
             sender.finish();
@@ -38,18 +39,20 @@ impl<T: Serialize + 'static> Outbox<T> {
         Outbox { frames: outbox, backlog }
     }
 
-    /// Queues a frame. What waits here keeps the same stream from being read: whoever takes no answers gets no more.
+    /// Queues a frame. Queued frames pause reading from the same stream, so a peer that does not read replies gets no
+    /// more.
     pub(super) fn send(&self, message: T, tail: Bytes) {
         let load = self.backlog.keep(tail.len());
-        // A peer that is gone is noticed by the connection's end.
+        // A lost peer is detected when the connection closes.
         let _ = self.frames.send((message, tail, load));
     }
 }
 
-/// A frame that has come, and counts as kept as long as its load is there.
+/// A received frame. It counts toward the backlog until its `Load` is dropped.
 pub(super) type Frame<T> = (T, Bytes, Load);
 
-/// Reads frames until the stream ends, or the peer has more under way than it can have; then says so once.
+/// Starts a task that passes each frame to `handle`, and finally `None` when the stream ends or the peer exceeds its
+/// backlog limit.
 pub(super) fn read<T: DeserializeOwned + 'static>(
     mut receiver: FrameReceiver,
     backlog: Arc<Stream>,
@@ -61,7 +64,7 @@ pub(super) fn read<T: DeserializeOwned + 'static>(
                 Ok(Some(frame)) => handle(Some(frame)),
                 Ok(None) => return handle(None),
                 Err(error) => {
-                    tracing::debug!(%error, "a stream has ended");
+                    tracing::debug!(%error, "stopped reading from a stream");
                     return handle(None);
                 }
             }
@@ -96,7 +99,7 @@ mod tests {
     use super::*;
     use crate::backlog::Backlog;
 
-    /// A peer that dials, and this side's end of the connection.
+    /// Returns both endpoints, the dialing peer's end of a connection, and the local end.
     async fn pair() -> ([WardenEndpoint; 2], Connection, Connection) {
         let warden = || {
             let (key, options) =
@@ -112,7 +115,8 @@ mod tests {
 
     type Kept = Rc<RefCell<Vec<Frame<u32>>>>;
 
-    /// Reads every stream of a connection and keeps what comes, as a warden does before it knows whether it counts.
+    /// Reads every stream of a connection and buffers the frames, as a warden does before it knows whether the sender's
+    /// epoch is current.
     fn keep_all(connection: Connection, backlog: Arc<Backlog>) -> Kept {
         let kept = Kept::default();
         let all = Rc::clone(&kept);
@@ -149,9 +153,9 @@ mod tests {
                 if waiting == 0 || kept.borrow().len() > waiting {
                     continue;
                 }
-                // No more comes, whatever the peer has: it waits for this side.
+                // Nothing more arrives: the peer is blocked until this side consumes the frames.
                 let frames = std::mem::take(&mut *kept.borrow_mut());
-                assert!(frames.len() * PIECE_BYTES < 3 << 20, "{} frames are kept", frames.len());
+                assert!(frames.len() * PIECE_BYTES < 3 << 20, "{} frames are buffered", frames.len());
                 for (number, ..) in frames {
                     assert_eq!(number, next);
                     next += 1;
@@ -169,14 +173,14 @@ mod tests {
             let backlog = Backlog::of(&ours);
             backlog.limit(1);
             let kept = keep_all(ours.clone(), backlog);
-            // On each stream no more than a thread may have.
+            // Each stream stays within the limit for one thread.
             for _ in 0..200 {
                 tokio::task::spawn_local(flood(theirs.clone(), 3));
             }
             let end = theirs.closed().await.to_string();
-            assert!(end.contains("more is under way than the family can have"), "{end}");
+            assert!(end.contains("too much data in flight for this process family"), "{end}");
             let bytes = kept.borrow().len() * PIECE_BYTES;
-            assert!((16 << 20..80 << 20).contains(&bytes), "{bytes} bytes are kept");
+            assert!((16 << 20..80 << 20).contains(&bytes), "{bytes} bytes are buffered");
         };
         timeout(LIMIT, LocalSet::new().run_until(scene)).await.unwrap();
     }

@@ -1,13 +1,13 @@
-//! How many handshakes may be under way: what a stranger can cost.
+//! Limits concurrent handshakes, which bounds the resources that unauthenticated peers can use.
 //!
-//! Anybody can write another's address on a first packet. So places of those who have proved theirs, by an answer to what
-//! was sent there, are kept apart: whatever is forged takes none of them.
+//! The source address of an initial packet can be spoofed. Peers that have validated their address, by replying to a
+//! packet sent there, therefore have a separate pool of slots that spoofed packets cannot exhaust.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Counts the handshakes that are under way.
+/// Counter of the handshakes in progress.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Admission {
     pending: Arc<Mutex<Pending>>,
@@ -19,25 +19,25 @@ struct Pending {
     unproved: Places,
 }
 
-/// Those who have proved their address, or those who have not.
+/// Slot usage of one pool: either validated or unvalidated addresses.
 #[derive(Debug, Default)]
 struct Places {
     total: usize,
     by_address: HashMap<IpAddr, usize>,
 }
 
-/// What to do with someone who knocks.
+/// The decision about an incoming connection attempt.
 #[derive(Debug)]
 pub(super) enum Verdict {
-    /// Begin the handshake and keep the slot until it has ended.
+    /// Start the handshake and keep the slot until it finishes.
     Enter(Slot),
-    /// Let it first prove that it receives what is sent to its address.
+    /// Send a QUIC Retry, so that the peer validates its address first.
     Retry,
-    /// Send it away.
+    /// Refuse the connection.
     Refuse,
 }
 
-/// One handshake; gives its place back when dropped.
+/// A slot for one handshake. It is released on drop.
 #[derive(Debug)]
 pub(super) struct Slot {
     admission: Admission,
@@ -46,7 +46,7 @@ pub(super) struct Slot {
 }
 
 impl Admission {
-    /// Decides about a handshake from `address`, which has or has not proved that it is its own.
+    /// Decides whether to admit a handshake from `address`, depending on whether that address is validated.
     pub(super) fn knock(&self, address: IpAddr, is_proved: bool) -> Verdict {
         let mut pending = self.lock();
         let (places, total_max, per_address_max, otherwise) = match is_proved {
@@ -81,16 +81,17 @@ impl Drop for Slot {
     }
 }
 
-/// Handshakes under way at one endpoint with those who have proved their address.
+/// Maximum concurrent handshakes per endpoint with peers whose address is validated.
 const PROVED_MAX: usize = 192;
 
-/// From one such address.
+/// Maximum concurrent handshakes from one validated address.
 pub(super) const PROVED_PER_ADDRESS_MAX: usize = 16;
 
-/// Handshakes under way with others; more of them have to prove theirs first, which takes a round trip.
+/// Maximum concurrent handshakes with unvalidated addresses. Further peers must validate first, which costs a round
+/// trip.
 const UNPROVED_MAX: usize = 64;
 
-/// From one such address: the nodes of one machine that come at once.
+/// Maximum concurrent handshakes from one unvalidated address; allows for several nodes on one machine.
 const UNPROVED_PER_ADDRESS_MAX: usize = 4;
 
 #[cfg(test)]
@@ -116,13 +117,13 @@ mod tests {
         assert!(matches!(admission.knock(address(1), true), Verdict::Enter(_)));
     }
 
-    /// Whoever writes a member's address on his packets.
+    /// Simulates an attacker who spoofs the address of a cluster member.
     #[test]
     fn forged_packets_take_no_place_of_the_one_whose_address_they_show() {
         let admission = Admission::default();
         let forged: Vec<_> = (0..1000).map(|_| admission.knock(address(1), false)).collect();
         assert_eq!(entered(&forged), UNPROVED_PER_ADDRESS_MAX);
-        // It is not sent away, but asked to prove that it is there; then it has a place.
+        // The real peer is not refused but asked to validate its address, and then gets a slot.
         assert!(matches!(forged.last(), Some(Verdict::Retry)));
         assert!(matches!(admission.knock(address(1), true), Verdict::Enter(_)));
     }

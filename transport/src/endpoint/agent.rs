@@ -1,4 +1,4 @@
-//! The endpoint of an agent: one UDP port for the nodes of the cluster and for those who want to join it.
+//! An agent's endpoint: one UDP port for both cluster members and joining nodes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex as StdMutex, OnceLock, PoisonError, RwLock};
@@ -20,11 +20,11 @@ use crate::addr::NodeId;
 use crate::identity::{AuthorityPin, NodeCertificate, NodeIdentity};
 use crate::version::{Protocol, Versions};
 
-/// Dials and accepts nodes of its cluster. Dropped, it accepts no more; its connections live on.
+/// Connects to and accepts nodes of its cluster. Dropping it stops accepting; existing connections stay open.
 #[derive(Debug)]
 pub struct AgentEndpoint {
     endpoint: Endpoint,
-    /// Dials addresses of the other kind, IPv4 or IPv6, where the port is open for one alone.
+    /// Client endpoint for the other address family (IPv4 or IPv6), used if the main socket supports only one.
     other_kind: OnceLock<Endpoint>,
     local_addr: SocketAddr,
     identity: RwLock<NodeIdentity>,
@@ -34,17 +34,17 @@ pub struct AgentEndpoint {
     _listener: Listener,
 }
 
-/// Who takes joiners: nobody, as long as there is no [`Joins`].
+/// The queue for connections from joining nodes. Joins are refused unless a [`JoinListener`] exists.
 type Joiners = Arc<StdMutex<Option<mpsc::Sender<Connection>>>>;
 
-/// Connections of those who want to join. Dropped, joiners are told that this node takes none.
+/// Accepts connections from joining nodes. After it is dropped, they are refused.
 #[derive(Debug)]
 pub struct Joins {
     accepted: mpsc::Receiver<Connection>,
 }
 
 impl AgentEndpoint {
-    /// Opens `addr`; port 0 lets the kernel choose. Must be called within a tokio runtime.
+    /// Binds to `addr`; with UDP port 0 the kernel chooses one. Must be called within a tokio runtime.
     ///
     /// # Errors
     /// [`EndpointError::Bind`] and [`EndpointError::Key`].
@@ -52,10 +52,10 @@ impl AgentEndpoint {
         AgentEndpoint::bind_with(identity, addr, Versions::default())
     }
 
-    /// The same with other versions than those of this build.
+    /// Like [`AgentEndpoint::bind`], but offers the given protocol versions instead of those of this build.
     ///
     /// # Errors
-    /// As [`AgentEndpoint::bind`].
+    /// See [`AgentEndpoint::bind`].
     pub fn bind_with(
         identity: &NodeIdentity,
         addr: SocketAddr,
@@ -86,13 +86,13 @@ impl AgentEndpoint {
         })
     }
 
-    /// Where it listens. The address is the one that was bound, and so may be unspecified (`0.0.0.0`).
+    /// Returns the bound address, which may be unspecified (`0.0.0.0`).
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
     }
 
-    /// Dials the node at `addr`, which must belong to the cluster, and be `expected` if that is given.
+    /// Connects to the node at `addr`. It must belong to the cluster and, if `expected` is given, have that ID.
     ///
     /// # Errors
     /// See [`EndpointError`].
@@ -111,7 +111,7 @@ impl AgentEndpoint {
         node_connection(connection, version, addr)
     }
 
-    /// The endpoint that can dial this address.
+    /// Returns an endpoint whose address family can reach `addr`.
     fn towards(&self, addr: SocketAddr) -> Result<&Endpoint, EndpointError> {
         let own = self.local_addr.ip();
         let dials_both = own.is_ipv6() && own.is_unspecified();
@@ -125,12 +125,11 @@ impl AgentEndpoint {
         Ok(self.other_kind.get_or_init(|| made))
     }
 
-    /// Shows another certificate, and knows the others by other authorities, from now on; connections that are there live
-    /// on.
+    /// Replaces the node certificate and the trusted CAs for new connections. Existing connections stay open.
     ///
     /// # Errors
-    /// [`EndpointError::Key`] when the certificate does not hold now or none of the authorities has signed it; then all
-    /// stays as it is.
+    /// [`EndpointError::Key`] if the certificate is not currently valid or is not signed by any of the CAs. Nothing is
+    /// changed in that case.
     pub fn renew(&self, identity: &NodeIdentity) -> Result<(), EndpointError> {
         let (certificate, authorities) = (identity.certificate(), identity.authority_certificates());
         tls::check_signed(&certificate, authorities, UnixTime::now(), &tls::algorithms())
@@ -140,19 +139,19 @@ impl AgentEndpoint {
         Ok(())
     }
 
-    /// The next node that dialled, or `None` once the endpoint is closed. Cancel-safe.
+    /// Returns the next incoming connection from a node, or `None` once the endpoint is closed. Cancel-safe.
     pub async fn accept(&self) -> Option<Connection> {
         self.accepted.lock().await.recv().await
     }
 
-    /// From now on takes joiners too, for as long as the result lives. An earlier result gets no more of them.
+    /// Starts accepting joining nodes until the returned listener is dropped. It replaces any earlier listener.
     pub fn joins(&self) -> Joins {
         let (queue, accepted) = mpsc::channel(JOINERS_MAX);
         *self.joiners.lock().unwrap_or_else(PoisonError::into_inner) = Some(queue);
         Joins { accepted }
     }
 
-    /// Closes all connections, tells the peers, and waits for that up to a second.
+    /// Closes all connections and waits up to a second for the peers to be notified.
     pub async fn close(&self) {
         quiet(&self.endpoint).await;
         if let Some(other) = self.other_kind.get() {
@@ -162,13 +161,13 @@ impl AgentEndpoint {
 }
 
 impl Joins {
-    /// The next joiner, of whom nothing is known yet, or `None` once the endpoint is dropped. Cancel-safe.
+    /// Returns the next, still unauthenticated, joining node, or `None` once the endpoint is dropped. Cancel-safe.
     pub async fn accept(&mut self) -> Option<Connection> {
         self.accepted.recv().await
     }
 }
 
-/// How it takes those who dial.
+/// Builds the configuration for incoming connections.
 fn server(identity: &NodeIdentity, versions: &Versions) -> Result<quinn::ServerConfig, EndpointError> {
     let members = tls::members_or_joiners(identity.authority_certificates())?;
     let offers = versions.offers(&[Protocol::Agent, Protocol::Join]);
@@ -180,7 +179,7 @@ fn credentials(identity: &NodeIdentity) -> Credentials {
     Credentials { chain: identity.chain(), key: identity.private_key() }
 }
 
-/// Dials a node of the cluster whose authority has this pin, to join it.
+/// Connects to a node in order to join its cluster, whose CA must match `pin`.
 pub(crate) async fn dial_to_join(
     addr: SocketAddr,
     pin: AuthorityPin,
@@ -194,7 +193,7 @@ pub(crate) async fn dial_to_join(
     Ok(Visit { connection: node_connection(connection, version, addr)?, endpoint })
 }
 
-/// A connection with an endpoint of its own.
+/// A connection to a cluster member that owns its own temporary endpoint.
 #[derive(Debug)]
 pub(crate) struct Visit {
     pub(crate) connection: Connection,
@@ -202,13 +201,14 @@ pub(crate) struct Visit {
 }
 
 impl Visit {
-    /// Waits until the peer knows, which else would wait for more: the program may end right after this.
+    /// Closes the endpoint and waits until the peer is notified. This process may exit right afterwards, which would
+    /// otherwise leave the peer waiting.
     pub(crate) async fn end(self) {
         quiet(&self.endpoint).await;
     }
 }
 
-/// An endpoint on any free port that can dial this address.
+/// Creates a client endpoint on any free UDP port, in the address family of `addr`.
 fn dialling(addr: SocketAddr) -> Result<Endpoint, EndpointError> {
     let any: IpAddr = match addr {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -238,16 +238,16 @@ fn route(versions: Versions, nodes: mpsc::Sender<Connection>, joiners: Joiners) 
     Arc::new(move |connection| match dial::agreed(connection, &versions) {
         Some((Protocol::Agent, version)) => match node(connection) {
             Some(peer) => Ok(Destination { peer, version, queue: nodes.clone() }),
-            None => Err(Refusal { code: CODE_UNIDENTIFIED, reason: "no certificate of a node".into() }),
+            None => Err(Refusal { code: CODE_UNIDENTIFIED, reason: "no node certificate was presented".into() }),
         },
         Some((Protocol::Join, version)) => {
             let busy = |reason: &str| Refusal { code: CODE_BUSY, reason: reason.into() };
             let address = connection.remote_address().ip();
             if !limit.lock().unwrap_or_else(PoisonError::into_inner).admit(address, Instant::now()) {
-                return Err(busy("too many attempts to join from this address"));
+                return Err(busy("too many join attempts from this address"));
             }
             let joiners = joiners.lock().unwrap_or_else(PoisonError::into_inner);
-            let queue = joiners.clone().ok_or_else(|| busy("this node takes no joiners"))?;
+            let queue = joiners.clone().ok_or_else(|| busy("this node does not accept join requests"))?;
             Ok(Destination { peer: Peer::Joiner, version, queue })
         }
         Some((Protocol::Warden, _)) | None => {
@@ -256,5 +256,5 @@ fn route(versions: Versions, nodes: mpsc::Sender<Connection>, joiners: Joiners) 
     })
 }
 
-/// Joiners that wait to be taken.
+/// Maximum number of join connections that wait to be accepted.
 const JOINERS_MAX: usize = 16;

@@ -1,4 +1,4 @@
-//! How QUIC is set up.
+//! QUIC configuration.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,15 +14,15 @@ use super::low_delay::LowDelayConfig;
 use super::tasks::Tasks;
 use crate::version::Versions;
 
-/// What an endpoint's connections are good at. It shapes what this side sends.
+/// The kind of traffic that an endpoint is tuned for. It affects only what this side sends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Profile {
-    /// Calls, signals, control: little queued anywhere.
+    /// System calls, signals and control messages: minimal queueing.
     #[default]
     Latency,
-    /// Memory pages: a full link, with a bounded queue in front of it so that others still get through.
+    /// Memory pages: saturates the link, but bounds the queue so that other traffic still gets through.
     Bulk,
-    /// Connections of programs, any of which may go unread for good.
+    /// Relayed program connections, any of which may never be read.
     Relay,
 }
 
@@ -34,7 +34,7 @@ impl Profile {
         }
     }
 
-    /// How long what this side sends may queue on the way.
+    /// Returns the target queueing delay for outgoing traffic.
     fn queue_target(self) -> Duration {
         match self {
             Profile::Latency => LATENCY_QUEUE_TARGET,
@@ -43,25 +43,25 @@ impl Profile {
     }
 }
 
-/// How an endpoint differs from the usual.
+/// Optional settings of an endpoint.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// What its connections are good at.
+    /// The kind of traffic to tune for.
     pub profile: Profile,
-    /// The versions it offers.
+    /// The protocol versions to offer.
     pub versions: Versions,
-    /// Where its tasks run.
+    /// Where the endpoint's tasks run.
     pub tasks: Tasks,
-    /// How it tells that the other side is still there.
+    /// Timing for detecting a dead peer.
     pub pulse: Pulse,
 }
 
-/// How one side of a connection tells that the other one is still there.
+/// Timing with which one side of a connection detects a dead peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pulse {
-    /// An idle connection asks for a sign of life this often.
+    /// Interval between keep-alive packets on an idle connection.
     pub keep_alive: Duration,
-    /// Without one for this long it is gone. Of what both sides say, the shorter time holds.
+    /// The connection times out after this long without a packet. The shorter value of the two sides applies.
     pub silence_max: Duration,
 }
 
@@ -71,14 +71,15 @@ impl Default for Pulse {
     }
 }
 
-/// What the peer may have under way. The product of connections and windows is what peers can make us hold.
+/// Flow-control limits for the peer. The number of connections times the window bounds the memory that peers can make
+/// this side use.
 #[derive(Clone, Copy)]
 pub(super) struct Limits {
-    /// Streams open at once.
+    /// Maximum number of concurrent streams.
     streams: VarInt,
-    /// Unread bytes on one stream.
+    /// Maximum unread bytes per stream.
     stream_bytes: VarInt,
-    /// Unread bytes on a connection. Above `u32::MAX` the pacer would switch itself off.
+    /// Maximum unread bytes per connection. Above `u32::MAX`, quinn would disable its pacer.
     pub(super) connection_bytes: VarInt,
 }
 
@@ -91,14 +92,14 @@ impl Limits {
         connection_bytes: VarInt::from_u32(16 * 1024 * 1024),
     };
 
-    /// The connection has room for the full streams of both sides, so that those which nobody reads hold up no other.
+    /// The connection window covers full stream windows in both directions, so unread streams cannot block others.
     const RELAY: Limits = Limits {
         streams: VarInt::from_u32(4_000),
         stream_bytes: VarInt::from_u32(512 * 1024),
         connection_bytes: VarInt::from_u32(u32::MAX),
     };
 
-    /// Requests of agents, and joiners, who are strangers.
+    /// Limits for requests from agents and from unauthenticated joining nodes.
     pub(super) const AGENT: Limits = Limits {
         streams: VarInt::from_u32(1_024),
         stream_bytes: VarInt::from_u32(1024 * 1024),
@@ -106,14 +107,14 @@ impl Limits {
     };
 }
 
-/// The settings of the UDP side.
+/// Returns the UDP-level endpoint configuration.
 pub(super) fn endpoint() -> EndpointConfig {
     let mut config = EndpointConfig::default();
     config.max_udp_payload_size(MTU_BYTES_MAX).expect("the MTU is in the range that QUIC allows");
     config
 }
 
-/// The settings for connections that are dialled.
+/// Returns the configuration for outgoing connections.
 pub(super) fn client(
     tls: rustls::ClientConfig,
     profile: Profile,
@@ -126,7 +127,7 @@ pub(super) fn client(
     Ok(config)
 }
 
-/// The settings for connections that are accepted.
+/// Returns the configuration for incoming connections.
 pub(super) fn server(
     tls: rustls::ServerConfig,
     profile: Profile,
@@ -168,28 +169,29 @@ fn transport(profile: Profile, limits: Limits, pulse: Pulse) -> TransportConfig 
 }
 
 fn no_initial_suite(_: quinn::crypto::rustls::NoInitialCipherSuite) -> EndpointError {
-    EndpointError::Key(rustls::Error::General("AES-128-GCM, which QUIC begins with, is missing".into()))
+    EndpointError::Key(rustls::Error::General("the cipher suite AES-128-GCM, which QUIC needs for initial packets, is missing".into()))
 }
 
-/// Largest UDP payload that path discovery tries. The kernel takes at most 65,507 bytes in one segmented send, and
-/// QUIC hands over ten packets at a time: anything larger would be dropped in silence, batch after batch.
+/// Largest UDP payload that path MTU discovery tries. The kernel takes at most 65,507 bytes in one segmented (GSO)
+/// send, and quinn passes ten packets at a time, so batches of larger packets would be silently dropped.
 const MTU_BYTES_MAX: u16 = 6_500;
 const _: () = assert!(MTU_BYTES_MAX as usize * 10 <= 65_507);
 
-/// Connections that wait to be looked at; more are dropped.
+/// Maximum number of connection attempts that wait to be processed; further ones are dropped.
 const INCOMING_MAX: usize = 512;
 
-/// Assumed until measured: the first retransmission comes after three of these.
+/// Round-trip time assumed until it is measured. The first retransmission comes after three times this.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 
-/// Longest that the peer may hold back an acknowledgement: it delays the repair of a lost last packet.
+/// Maximum time that the peer may delay an acknowledgement. It delays retransmission of a lost final packet.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
 
-/// Calls rather wait less than fill the last tenth of the link.
+/// Target queueing delay for system calls, where low latency matters more than the last tenth of the bandwidth.
 const LATENCY_QUEUE_TARGET: Duration = Duration::from_millis(1);
 
-/// Fills 1 Gbit/s with 50 ms of buffer to 99 % and lets others through in 3 to 5 ms; Cubic makes them wait 37 ms.
+/// Target queueing delay for bulk data. It fills 99 % of a 1 Gbit/s link with a 50 ms buffer and delays other traffic
+/// by 3 to 5 ms, where Cubic delays it by 37 ms.
 const BULK_QUEUE_TARGET: Duration = Duration::from_millis(3);
 
-/// Packets that a receiver of pages may let pass without an acknowledgement.
+/// Number of packets that a bulk receiver may leave unacknowledged.
 const BULK_ACK_THRESHOLD: VarInt = VarInt::from_u32(10);

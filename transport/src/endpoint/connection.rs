@@ -1,4 +1,4 @@
-//! One connection to a peer that is known.
+//! A connection to an identified peer.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -21,8 +21,8 @@ use crate::channel::Channel;
 use crate::frame::{FrameError, FrameReceiver, FrameSender};
 use crate::identity::NodeCertificate;
 
-/// A connection to a peer that has proved who it is. Clones are handles to the same connection, which ends when one
-/// closes it, when the peer does, or when the last handle and stream are dropped.
+/// A connection to an authenticated peer. Clones are handles to the same connection, which ends when either side closes
+/// it or when the last handle and stream are dropped.
 #[derive(Clone, Debug)]
 pub struct Connection {
     quic: quinn::Connection,
@@ -33,7 +33,7 @@ pub struct Connection {
 struct Shared {
     peer: Peer,
     version: u16,
-    /// Streams that the peer has opened and that have not told their channel yet; kept here when `accept` is cancelled.
+    /// Incoming streams whose channel byte has not arrived yet. They are stored here so that `accept` is cancel-safe.
     unnamed: Mutex<VecDeque<Unnamed>>,
 }
 
@@ -44,40 +44,40 @@ struct Unnamed {
     deadline: Instant,
 }
 
-/// Who is at the other end.
+/// The identity of the peer of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Peer {
-    /// The node of the cluster with this id and name.
+    /// A node of the cluster.
     Node {
-        /// From its key.
+        /// Node ID, derived from the node's public key.
         id: NodeId,
-        /// From its certificate.
+        /// Node name, taken from the node's certificate.
         name: String,
     },
-    /// The warden with this key.
+    /// A warden, identified by its key hash.
     Warden(KeyHash),
-    /// Someone who wants to join and has proved nothing yet.
+    /// An unauthenticated node that wants to join the cluster.
     Joiner,
 }
 
-/// Why a connection is over.
+/// The reason why a connection was closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Closed {
-    /// This side closed it.
+    /// This side closed the connection.
     #[error("closed by this side")]
     Here,
-    /// The peer closed it.
+    /// The peer closed the connection.
     #[error("closed by the peer: {reason} (code {code})")]
     Peer {
-        /// What the peer gave as its code.
+        /// Close code sent by the peer.
         code: u64,
-        /// What the peer gave as its reason.
+        /// Close reason sent by the peer.
         reason: String,
     },
-    /// No sign of life for too long.
-    #[error("no sign of life from the peer")]
+    /// The idle timeout expired.
+    #[error("connection timed out: no response from the peer")]
     TimedOut,
-    /// Something broke.
+    /// The connection failed with a QUIC error.
     #[error("connection lost")]
     Lost(#[source] ConnectionError),
 }
@@ -87,11 +87,11 @@ impl Connection {
         Connection { quic, shared: Arc::new(Shared { peer, version, unnamed: Mutex::default() }) }
     }
 
-    /// Opens a stream for `channel`. Waits while the peer allows no more streams. The channel's byte leaves together
-    /// with a frame that is sent at once.
+    /// Opens a stream for `channel`, waiting while the peer's stream limit is reached. If a frame is sent immediately,
+    /// the channel byte goes in the same packet.
     ///
     /// # Errors
-    /// [`FrameError::Write`] if the connection is gone.
+    /// [`FrameError::Write`] if the connection is closed.
     pub async fn open(&self, channel: Channel) -> Result<(FrameSender, FrameReceiver), FrameError> {
         let (mut sender, receiver) =
             self.quic.open_bi().await.map_err(|error| FrameError::Write(error.into()))?;
@@ -100,8 +100,8 @@ impl Connection {
         Ok((FrameSender::new(sender), FrameReceiver::new(receiver)))
     }
 
-    /// The next stream that the peer opened, or `None` once the connection is over. A stream for no known channel
-    /// is reset with [`CODE_UNKNOWN_CHANNEL`] and skipped. Cancel-safe.
+    /// Returns the next stream that the peer opened, or `None` once the connection is closed. A stream for an unknown
+    /// channel is reset with [`CODE_UNKNOWN_CHANNEL`] and skipped. Cancel-safe.
     pub async fn accept(&self) -> Option<(Channel, FrameSender, FrameReceiver)> {
         let mut unnamed = self.shared.unnamed.lock().await;
         loop {
@@ -118,44 +118,44 @@ impl Connection {
             if let Ok(channel) = Channel::try_from(byte) {
                 return Some((channel, FrameSender::new(sender), FrameReceiver::new(receiver)));
             }
-            // The stream may be gone already, which is what is wanted.
+            // These calls fail only if the stream is already closed, which is the goal.
             let _ = sender.reset(CODE_UNKNOWN_CHANNEL.into());
             let _ = receiver.stop(CODE_UNKNOWN_CHANNEL.into());
         }
     }
 
-    /// Sends a datagram, which arrives once, late or never. One that has no room on the path is dropped.
+    /// Sends an unreliable datagram, which arrives at most once. A datagram that is too large for the path is dropped.
     pub fn send_datagram(&self, content: Vec<u8>) {
-        // Whoever cannot bear the loss uses a stream.
+        // Errors are ignored: callers that cannot tolerate loss use a stream.
         let _ = self.quic.send_datagram(content.into());
     }
 
-    /// The next datagram of the peer, or `None` once the connection is over. Of those that nobody reads the oldest are
-    /// dropped. Cancel-safe.
+    /// Returns the next datagram from the peer, or `None` once the connection is closed. If unread datagrams pile up,
+    /// the oldest are dropped. Cancel-safe.
     pub async fn datagram(&self) -> Option<Bytes> {
         self.quic.read_datagram().await.ok()
     }
 
-    /// Who is at the other end.
+    /// Returns the identity of the peer.
     #[must_use]
     pub fn peer(&self) -> &Peer {
         &self.shared.peer
     }
 
-    /// Whether the peer has shown a certificate of this authority of nodes, whose own is in PEM.
+    /// Returns whether the peer presented a certificate issued by the given node CA (a PEM certificate).
     #[must_use]
     pub fn is_from(&self, authority_pem: &str) -> bool {
         let shown = tls::end_entity(&self.quic).and_then(|shown| NodeCertificate::parse(&shown).ok());
         shown.is_some_and(|certificate| certificate.is_from(authority_pem))
     }
 
-    /// The version of the protocol that both sides speak.
+    /// Returns the negotiated protocol version.
     #[must_use]
     pub fn version(&self) -> u16 {
         self.shared.version
     }
 
-    /// Where the peer is now; it may change its address and keep the connection.
+    /// Returns the peer's current address, which can change during the connection.
     #[must_use]
     pub fn remote_address(&self) -> SocketAddr {
         canonical(self.quic.remote_address())
@@ -173,7 +173,8 @@ impl Connection {
         self.quic.stats().udp_tx.bytes
     }
 
-    /// When the newest of all that the peer has acknowledged was sent to it; `None` if nothing was on its present path.
+    /// Returns the send time of the newest packet that the peer has acknowledged, or `None` if it has acknowledged
+    /// nothing on the current path.
     pub(super) fn answered(&self) -> Option<std::time::Instant> {
         let control = self.quic.congestion_state().into_any().downcast::<LowDelay>().ok()?;
         control.answered()
@@ -185,19 +186,19 @@ impl Connection {
         self.quic.stats().udp_rx.bytes
     }
 
-    /// Ends the connection at once: frames that the peer has not read yet may be lost. The peer sees the code and
+    /// Closes the connection immediately; frames that the peer has not read yet may be lost. The peer sees the code and
     /// the reason in its [`Closed`].
     pub fn close(&self, code: u32, reason: &str) {
         self.quic.close(code.into(), reason.as_bytes());
     }
 
-    /// Why the connection is over, if it is.
+    /// Returns why the connection was closed, or `None` if it is still open.
     #[must_use]
     pub fn end(&self) -> Option<Closed> {
         self.quic.close_reason().map(Closed::from)
     }
 
-    /// Waits until the connection is over.
+    /// Waits until the connection is closed.
     pub async fn closed(&self) -> Closed {
         self.quic.closed().await.into()
     }
@@ -222,13 +223,14 @@ impl fmt::Display for Peer {
         match self {
             Peer::Node { id, name } => write!(f, "node {name} ({id})"),
             Peer::Warden(key) => write!(f, "warden {key}"),
-            Peer::Joiner => f.write_str("joiner"),
+            Peer::Joiner => f.write_str("joining node"),
         }
     }
 }
 
-/// The first stream that has told its channel, and which; 0 for one that has ended or had its time. None waits for those
-/// that were opened before it: what these have to say may only come once the others are read.
+/// Waits for any stream to deliver its channel byte, and returns the stream's index and the byte (0 if the stream ended
+/// or timed out). Streams are not awaited in order, because flow control may block an earlier stream until later ones
+/// are read.
 async fn first_named(unnamed: &mut VecDeque<Unnamed>) -> (usize, u8) {
     let Some(due) = unnamed.front().map(|stream| stream.deadline) else { return pending().await };
     let named = poll_fn(|context| {
@@ -243,5 +245,5 @@ async fn first_named(unnamed: &mut VecDeque<Unnamed>) -> (usize, u8) {
     timeout_at(due, named).await.unwrap_or_default()
 }
 
-/// A stream that was opened and does not tell its channel for this long is reset.
+/// An incoming stream is reset if its channel byte does not arrive within this time.
 const NAMING_TIME_MAX: Duration = Duration::from_secs(5);

@@ -1,9 +1,9 @@
-//! The UDP socket of an endpoint, with no more words to and from the kernel than are needed.
+//! An endpoint's UDP socket, tuned to make as few system calls as possible.
 //!
-//! quinn's own socket asks the kernel again after each batch of datagrams, to be told that there is nothing more, and
-//! only then looks at what has come. A batch that is not full says the same: the next datagram is an event of its own.
-//! And it listens for room to write all the time, so that each datagram wakes its sender once more as soon as it has
-//! left the socket's buffer. Room is asked for here only when there was none.
+//! quinn's own socket reads again after each batch of datagrams until it gets `EAGAIN`, and only then processes them.
+//! This socket treats a partial batch as proof that the queue is empty; the next datagram raises a new event. quinn's
+//! socket also always polls for writability, so every datagram wakes its sender when it leaves the socket buffer. This
+//! socket polls for writability only after the buffer was full.
 
 use std::fmt;
 use std::future::Future;
@@ -19,12 +19,12 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// A socket on the running event loop.
+/// A UDP socket registered with the running event loop.
 #[derive(Debug)]
 pub(super) struct Datagrams {
     socket: AsyncFd<UdpSocket>,
     state: UdpSocketState,
-    /// A datagram did not fit into the kernel's buffer; whoever has one waits until there is room.
+    /// Set when the kernel's send buffer was full; senders then wait until the socket is writable.
     full: AtomicBool,
 }
 
@@ -39,7 +39,7 @@ impl Datagrams {
         self.socket.get_ref()
     }
 
-    /// Waits until a datagram fits.
+    /// Waits until the socket is writable.
     async fn room(&self) -> io::Result<()> {
         let socket = heard(self.socket.get_ref().try_clone()?, Interest::WRITABLE)?;
         socket.writable().await?.retain_ready();
@@ -74,13 +74,13 @@ impl AsyncUdpSocket for Datagrams {
             match self.state.recv(self.socket.get_ref().into(), buffers, metas) {
                 Ok(received) => {
                     if received < buffers.len() {
-                        // Only what was known before the read is forgotten.
+                        // This clears only the readiness that was observed before the read.
                         guard.clear_ready();
                     }
                     return Poll::Ready(Ok(received));
                 }
                 Err(error) if is_not_now(&error) => guard.clear_ready(),
-                // It belongs to some datagram that was sent, and QUIC has its own ways to learn of that.
+                // The error refers to a datagram sent earlier, and QUIC detects such losses itself.
                 Err(_) => {}
             }
         }
@@ -103,10 +103,10 @@ impl AsyncUdpSocket for Datagrams {
     }
 }
 
-/// Takes a short datagram from the end of a batch.
+/// Splits a short final datagram off a batch, so that it is sent separately.
 ///
-/// When an interface has become too narrow for the long ones the kernel drops a batch as a whole. QUIC would see that
-/// short ones are lost, too, so not for their length, and would go on with long ones for ever.
+/// If the interface's MTU has become too small for the long datagrams, the kernel drops the whole batch. QUIC would see
+/// that short datagrams are lost too, conclude that size is not the cause, and never lower its MTU.
 fn by_length<'a>(transmit: &Transmit<'a>) -> (Transmit<'a>, Option<Transmit<'a>>) {
     let Transmit { destination, ecn, contents, segment_size, src_ip } = *transmit;
     let part =
@@ -121,10 +121,10 @@ fn by_length<'a>(transmit: &Transmit<'a>) -> (Transmit<'a>, Option<Transmit<'a>>
     (part(long, (long.len() > length).then_some(length)), Some(part(short, None)))
 }
 
-/// Whatever carries QUIC carries datagrams of this length (RFC 9000, section 14).
+/// Datagram size that every QUIC path supports (RFC 9000, section 14).
 const SHORT_BYTES: usize = 1200;
 
-/// Waits for room on behalf of one connection.
+/// Waits for the socket to become writable on behalf of one connection.
 struct Room {
     socket: Arc<Datagrams>,
     waiting: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
@@ -145,12 +145,12 @@ impl UdpPoller for Room {
 
 impl fmt::Debug for Room {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Room").field("waits", &self.waiting.is_some()).finish_non_exhaustive()
+        f.debug_struct("WritablePoller").field("is_waiting", &self.waiting.is_some()).finish_non_exhaustive()
     }
 }
 
-/// Registers a socket for one direction.
-#[expect(deprecated, reason = "a UdpSocket owns its descriptor, and the form that says so is unsafe")]
+/// Registers a socket with the event loop for one direction.
+#[expect(deprecated, reason = "a UdpSocket owns its descriptor, and the non-deprecated constructor is unsafe")]
 fn heard(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
     AsyncFd::with_interest(socket, interest)
 }
@@ -226,7 +226,7 @@ mod tests {
         let mut room = Arc::clone(&socket).create_io_poller();
         assert!(poll_fn(|cx| Poll::Ready(room.as_mut().poll_writable(cx).is_ready())).await);
         socket.full.store(true, Ordering::Relaxed);
-        // It must ask the event loop, and is told.
+        // The first poll registers with the event loop, which then reports the socket as writable.
         assert!(poll_fn(|cx| Poll::Ready(room.as_mut().poll_writable(cx).is_pending())).await);
         poll_fn(|cx| room.as_mut().poll_writable(cx)).await.unwrap();
         assert!(!socket.full.load(Ordering::Relaxed));

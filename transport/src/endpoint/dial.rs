@@ -1,7 +1,7 @@
-//! Dialling: a connection counts only once the peer has accepted it.
+//! Outgoing connections. A connection is established only once the peer has accepted it.
 //!
-//! In TLS 1.3 the dialling side is done before the other has seen its certificate. So the accepting side says
-//! [`WELCOME`] on a stream of its own once it has identified its peer, and the dialling side waits for it.
+//! In TLS 1.3 the client finishes the handshake before the server has seen the client's certificate. The server
+//! therefore sends [`WELCOME`] on a separate stream once it has identified the client, and the client waits for it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::EndpointError;
 use crate::version::{Protocol, Versions};
 
-/// Dials `addr` and waits for its welcome. Also returns the version that both sides speak.
+/// Connects to `addr` and waits for the welcome byte. Returns the connection and the negotiated protocol version.
 pub(super) async fn dial(
     endpoint: &Endpoint,
     config: ClientConfig,
@@ -34,24 +34,24 @@ pub(super) async fn dial(
         .map_err(|error| EndpointError::from_handshake(addr, versions, error))?;
     match agreed(&connection, versions) {
         Some((_, version)) => Ok((connection, version)),
-        // The peer should have closed the connection instead of a welcome.
+        // Without a common version, the peer should have closed the connection instead of sending the welcome byte.
         None => Err(EndpointError::Version { addr, ours: versions.clone(), theirs: "unknown".into() }),
     }
 }
 
-/// What the two sides agreed on, `None` if they share no version.
+/// Returns the negotiated protocol and version, or `None` if the two sides have no version in common.
 pub(super) fn agreed(connection: &quinn::Connection, versions: &Versions) -> Option<(Protocol, u16)> {
     let data = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
     versions.agreed(&data.protocol?)
 }
 
-/// Tells the dialling side that it is accepted.
+/// Sends the welcome byte, which confirms to the client that it was accepted.
 pub(super) async fn welcome(connection: &quinn::Connection) -> Result<(), ConnectionError> {
     let mut stream = connection.open_uni().await?;
     if stream.write_all(&[WELCOME]).await.is_err() {
         return Err(connection.closed().await);
     }
-    // The byte is on its way; a connection that is lost now is noticed by whoever uses it.
+    // The byte is queued. If the connection is lost now, its next user notices.
     let _ = stream.finish();
     Ok(())
 }
@@ -69,11 +69,11 @@ async fn welcomed(connection: &quinn::Connection) -> Result<(), ConnectionError>
     }
 }
 
-/// Longest that dialling takes, the welcome included.
+/// Timeout for connecting, including the wait for the welcome byte.
 pub(super) const DIAL_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// QUIC wants a name; nobody looks at it, since peers are known by their keys.
+/// QUIC requires a server name. It is never checked, because peers are identified by their keys.
 const SERVER_NAME: &str = "homing";
 
-/// The accepting side's only byte outside of the channels.
+/// The confirmation byte: the only data that the server sends outside a channel.
 const WELCOME: u8 = 1;

@@ -1,4 +1,4 @@
-//! Why an endpoint could not be opened or a peer not be reached.
+//! Errors from opening an endpoint or connecting to a peer.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -10,11 +10,11 @@ use super::dial::DIAL_TIME_MAX;
 use super::{CODE_BUSY, CODE_UNIDENTIFIED, CODE_VERSION};
 use crate::version::Versions;
 
-/// Why an endpoint could not be opened or a peer not be reached.
+/// An error from opening an endpoint or connecting to a peer.
 #[derive(Debug, thiserror::Error)]
 pub enum EndpointError {
-    /// Every port of the range is taken.
-    #[error("no free UDP port on {ip} from {first} to {last}: widen the range of ports")]
+    /// All UDP ports in the range are in use.
+    #[error("no free UDP port on {ip} from {first} to {last}: widen the port range")]
     NoPort {
         /// The address that was to be bound.
         ip: IpAddr,
@@ -28,95 +28,96 @@ pub enum EndpointError {
     Bind {
         /// The address that was to be bound.
         addr: SocketAddr,
-        /// What the kernel said.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
-    /// TLS does not take our key and certificate.
-    #[error("cannot use this key and certificate")]
+    /// TLS rejected the local key or certificate.
+    #[error("cannot use this key and certificate for TLS")]
     Key(#[source] rustls::Error),
-    /// The address cannot be dialled from this endpoint.
-    #[error("cannot dial {addr}")]
+    /// This endpoint cannot connect to the address.
+    #[error("cannot connect to {addr}")]
     Dial {
         /// The peer's address.
         addr: SocketAddr,
-        /// What the QUIC library says.
+        /// The QUIC library's error.
         #[source]
         source: quinn::ConnectError,
     },
-    /// Nobody answered.
+    /// The peer did not reply in time.
     #[error("no answer from UDP {addr} within {} s: is it running, and do firewalls let UDP 7749 (agents) and 7750-8749 (wardens) through?", DIAL_TIME_MAX.as_secs())]
     Unanswered {
         /// The peer's address.
         addr: SocketAddr,
     },
-    /// Whoever answers there is not the peer that was expected; nothing was sent to it.
-    #[error("{addr} is not the expected peer: it shows {why}")]
+    /// The peer at this address is not the expected one. No data was sent to it.
+    #[error("{addr} is not the expected peer: it presented {why}")]
     WrongPeer {
         /// The peer's address.
         addr: SocketAddr,
-        /// What it showed.
+        /// The problem with the peer's certificate.
         why: Distrust,
     },
-    /// The peer does not accept us.
-    #[error("{addr} refuses this side: it was shown {why}")]
+    /// The peer rejected the local certificate.
+    #[error("{addr} refuses the connection because this side presented {why}")]
     Refused {
         /// The peer's address.
         addr: SocketAddr,
-        /// What it says that we showed.
+        /// The problem that the peer reports with the local certificate.
         why: Distrust,
     },
-    /// No common version.
-    #[error("{addr} speaks version {theirs} of the protocol and this side {ours}: upgrade the older one")]
+    /// The two sides have no protocol version in common.
+    #[error("protocol version mismatch: {addr} supports version {theirs} and this side {ours}; upgrade the \
+     older one")]
     Version {
         /// The peer's address.
         addr: SocketAddr,
-        /// What we offered, newest first.
+        /// The versions that this side offered, newest first.
         ours: Versions,
-        /// What the peer says it speaks.
+        /// The versions that the peer reports.
         theirs: String,
     },
-    /// The peer takes no more connections for now.
-    #[error("{addr} takes no more connections at the moment: {reason}; try again later")]
+    /// The peer currently accepts no more connections.
+    #[error("{addr} is not accepting connections at the moment: {reason}; try again later")]
     Busy {
         /// The peer's address.
         addr: SocketAddr,
-        /// Its words.
+        /// The reason that the peer gave.
         reason: String,
     },
-    /// The connection broke while it was being made.
-    #[error("connection to {addr} lost in the handshake")]
+    /// The connection failed during the handshake.
+    #[error("connection to {addr} lost during the handshake")]
     Lost {
         /// The peer's address.
         addr: SocketAddr,
-        /// What the QUIC library says.
+        /// The QUIC library's error.
         #[source]
         source: ConnectionError,
     },
 }
 
-/// What is wrong with a certificate that was shown.
+/// The reason why a presented certificate is not trusted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Distrust {
-    /// Another key than the one that was announced.
-    #[error("another key than the announced one")]
+    /// The key differs from the announced one.
+    #[error("a key that differs from the announced one")]
     Key,
-    /// A certificate that the cluster's authority did not sign.
+    /// The certificate is not signed by the cluster's CA.
     #[error("a certificate of another cluster")]
     Authority,
-    /// A certificate that is not valid now.
+    /// The certificate is expired or not yet valid.
     #[error("a certificate that is expired or not yet valid (compare the clocks)")]
     Expired,
-    /// No certificate.
-    #[error("no certificate of a node")]
+    /// No certificate was presented.
+    #[error("no node certificate")]
     Missing,
-    /// Something else, in the words of TLS or of the peer.
+    /// Any other problem, as described by TLS or by the peer.
     #[error("a bad certificate ({0})")]
     Other(String),
 }
 
 impl EndpointError {
-    /// Sorts what QUIC reports about a connection that was being made.
+    /// Classifies a QUIC error that occurred during the handshake.
     pub(super) fn from_handshake(addr: SocketAddr, ours: &Versions, error: ConnectionError) -> EndpointError {
         match error {
             ConnectionError::TimedOut => EndpointError::Unanswered { addr },
@@ -129,7 +130,7 @@ impl EndpointError {
                 match distrust(close.error_code, &reason) {
                     Some(why) => EndpointError::Refused { addr, why },
                     None if close.error_code == TransportErrorCode::CONNECTION_REFUSED => {
-                        EndpointError::Busy { addr, reason: "too many handshakes".into() }
+                        EndpointError::Busy { addr, reason: "too many concurrent handshakes".into() }
                     }
                     None => EndpointError::Lost { addr, source: error },
                 }
@@ -148,7 +149,7 @@ impl EndpointError {
     }
 }
 
-/// What a TLS alert says about a certificate, `None` if it is about something else.
+/// Maps a TLS alert to a certificate problem. Returns `None` if the alert is not about a certificate.
 fn distrust(code: TransportErrorCode, words: &str) -> Option<Distrust> {
     let alert = u64::from(code).checked_sub(CRYPTO_CODES_START).and_then(|alert| u8::try_from(alert).ok())?;
     match AlertDescription::from(alert) {

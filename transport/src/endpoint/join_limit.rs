@@ -1,10 +1,10 @@
-//! How often strangers may try to join.
+//! Rate limit for join attempts.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
-/// Counts join attempts by address: ten at once, then one per minute.
+/// A token bucket of join attempts per address: a burst of ten, then one per minute.
 #[derive(Debug, Default)]
 pub(super) struct JoinLimit {
     by_address: HashMap<IpAddr, Attempts>,
@@ -13,12 +13,12 @@ pub(super) struct JoinLimit {
 #[derive(Debug)]
 struct Attempts {
     left: u32,
-    /// When the last one came back.
+    /// Time of the last refill.
     since: Instant,
 }
 
 impl JoinLimit {
-    /// Whether `address` may try now; counts the attempt if so.
+    /// Returns whether `address` may make an attempt now, and if so counts it.
     pub(super) fn admit(&mut self, address: IpAddr, now: Instant) -> bool {
         let address = network(address);
         if self.by_address.len() >= ADDRESSES_MAX && !self.by_address.contains_key(&address) {
@@ -37,7 +37,7 @@ impl JoinLimit {
 }
 
 impl Attempts {
-    /// Gives back what time has earned; true if nothing is missing any more.
+    /// Refills the bucket according to the elapsed time. Returns true if it is full.
     fn refill(&mut self, now: Instant) -> bool {
         while self.left < ATTEMPTS_AT_ONCE && now.saturating_duration_since(self.since) >= REFILL {
             self.left += 1;
@@ -50,7 +50,8 @@ impl Attempts {
     }
 }
 
-/// One IPv6 host has a whole /64 to choose its addresses from.
+/// Returns the key under which an address is limited. IPv6 addresses are grouped by /64, since one host can use all of
+/// it.
 fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => IpAddr::V4(address),
@@ -61,13 +62,13 @@ fn network(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Attempts of one address before it must wait.
+/// Number of attempts that one address may make before it must wait.
 const ATTEMPTS_AT_ONCE: u32 = 10;
 
-/// Time in which one attempt comes back.
+/// Time it takes to regain one attempt.
 const REFILL: Duration = Duration::from_secs(60);
 
-/// Addresses remembered; with so many at once nobody new may join until some have been quiet for a while.
+/// Maximum number of tracked addresses. At this limit, new addresses are refused until some buckets have refilled.
 const ADDRESSES_MAX: usize = 4_096;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The accepting side: bounded handshakes in the background, identified peers out.
+//! Incoming connections: runs a bounded number of handshakes in the background and queues the identified peers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,32 +14,32 @@ use super::connection::{Connection, Peer};
 use super::tasks::Tasks;
 use super::{CODE_BUSY, dial};
 
-/// Says who a handshaked peer is and who takes its connection.
+/// A callback that identifies the peer after the handshake and selects the queue for its connection.
 pub(super) type Route = dyn Fn(&quinn::Connection) -> Result<Destination, Refusal> + Send + Sync;
 
-/// Where an identified peer goes.
+/// An identified peer and the queue that receives its connection.
 pub(super) struct Destination {
     pub(super) peer: Peer,
     pub(super) version: u16,
     pub(super) queue: mpsc::Sender<Connection>,
 }
 
-/// Why a handshaked peer is sent away.
+/// The close code and reason for a peer that is refused after the handshake.
 #[derive(Debug)]
 pub(super) struct Refusal {
     pub(super) code: u32,
     pub(super) reason: String,
 }
 
-/// Accepts for an endpoint until it is dropped or the endpoint is closed.
+/// A background task that accepts connections until it is dropped or the endpoint is closed.
 #[derive(Debug)]
 pub(super) struct Listener {
-    // Dropping the set ends the task, and with it the handshakes that are under way.
+    // Dropping the set aborts the task and all handshakes in progress.
     _task: JoinSet<()>,
 }
 
 impl Listener {
-    /// Starts to accept; must be called within a tokio runtime.
+    /// Starts accepting. Must be called within a tokio runtime.
     pub(super) fn spawn(endpoint: Endpoint, tasks: Tasks, route: Arc<Route>) -> Listener {
         let mut task = JoinSet::new();
         tasks.add(&mut task, accept(endpoint, tasks, route));
@@ -63,7 +63,7 @@ async fn accept(endpoint: Endpoint, tasks: Tasks, route: Arc<Route>) {
                 tasks.add(&mut handshakes, handshake(incoming, slot, Arc::clone(&route)));
             }
             Verdict::Retry => {
-                // It fails only for an address that is validated, and this one is not.
+                // `retry` fails only for an address that is already validated, and this one is not.
                 let _ = incoming.retry();
             }
             Verdict::Refuse => incoming.refuse(),
@@ -76,7 +76,7 @@ async fn handshake(incoming: Incoming, slot: Slot, route: Arc<Route>) {
     match timeout(HANDSHAKE_TIME_MAX, identify(incoming, &*route)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => debug!(%addr, %error, "peer not accepted"),
-        Err(_) => debug!(%addr, "peer not accepted: handshake took too long"),
+        Err(_) => debug!(%addr, "peer not accepted: handshake timed out"),
     }
     drop(slot);
 }
@@ -90,7 +90,7 @@ async fn identify(incoming: Incoming, route: &Route) -> Result<(), quinn::Connec
                 dial::welcome(&connection).await?;
                 place.send(Connection::new(connection, peer, version));
             }
-            Err(_) => refuse(CODE_BUSY, "nobody takes connections of this kind here"),
+            Err(_) => refuse(CODE_BUSY, "this endpoint does not accept connections of this kind"),
         },
         Err(Refusal { code, reason }) => {
             debug!(addr = %connection.remote_address(), reason, "peer refused");
@@ -100,8 +100,8 @@ async fn identify(incoming: Incoming, route: &Route) -> Result<(), quinn::Connec
     Ok(())
 }
 
-/// Accepted connections that wait to be taken, per kind of peer.
+/// Maximum number of established connections that wait to be accepted, per kind of peer.
 pub(super) const ACCEPTED_MAX: usize = 64;
 
-/// Longest that a handshake takes, until the connection is taken.
+/// Timeout for a handshake, including the wait for space in the accept queue.
 pub(super) const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);

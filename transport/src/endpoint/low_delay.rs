@@ -1,12 +1,12 @@
-//! How much may be under way: as much as fills the link and keeps the queue in front of it short.
+//! A delay-based congestion controller that fills the link but keeps the bottleneck queue short.
 //!
-//! Loss-based control (Cubic) fills whatever buffer the link has, and every call waits behind it: 37 ms on 1 Gbit/s
-//! with 50 ms of buffer. This controller steers the queueing delay to a target instead, as Vegas and FAST do: with
-//! a window `w` and a round trip of `base + queue`, the link carries `w / (base + queue)`, so a window of
+//! Loss-based control (Cubic) fills whatever buffer the link has, and every forwarded system call waits behind it: 37
+//! ms on 1 Gbit/s with a 50 ms buffer. Like Vegas and FAST, this controller steers the queueing delay to a target
+//! instead. With a window `w` and a round trip of `base + queue`, the link carries `w / (base + queue)`, so a window of
 //! `w * (base + target) / (base + queue)` would queue for exactly the target.
 //!
-//! The base is the shortest round trip ever seen on the path; the queue is judged once per round trip, by the
-//! shortest one within it, so that a delayed acknowledgement or a late thread does not count.
+//! `base` is the minimum RTT ever seen on the path. `queue` is estimated once per round trip from the minimum RTT
+//! within it, which filters out delayed acknowledgements and scheduling delays.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn_proto::RttEstimator;
 
-/// Makes controllers with this target.
+/// Factory for controllers with a given target delay.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LowDelayConfig {
-    /// The queueing delay to steer to.
+    /// The target queueing delay.
     pub(super) target: Duration,
 }
 
@@ -28,33 +28,33 @@ impl ControllerFactory for LowDelayConfig {
     }
 }
 
-/// The state for one path.
+/// Congestion control state for one path.
 #[derive(Clone, Debug)]
 pub(super) struct LowDelay {
     target: Duration,
-    /// Bytes that may be under way.
+    /// Congestion window: the number of bytes that may be in flight.
     window: u64,
-    /// Doubling per round trip until the first sign of a queue.
+    /// Whether the window still doubles every round trip. Slow start ends at the first sign of a queue.
     slow_start: bool,
-    /// Shortest round trip of the path.
+    /// Minimum RTT of the path.
     base: Duration,
     round: Round,
-    /// Losses of packets sent before this were answered already.
+    /// Start of the last recovery. Losses of packets sent earlier do not shrink the window again.
     recovery_began: Instant,
-    /// When the newest acknowledged packet was sent.
+    /// Send time of the newest acknowledged packet.
     answered: Option<Instant>,
 }
 
-/// One round trip.
+/// Measurements of one round trip.
 #[derive(Clone, Debug)]
 struct Round {
-    /// The acknowledgement of a packet sent from here on ends it.
+    /// Start of the round. It ends when a packet sent at or after this time is acknowledged.
     began: Instant,
-    /// Shortest round trip within it.
+    /// Minimum RTT within the round.
     shortest: Duration,
-    /// Acknowledgements seen.
+    /// Number of acknowledgements received.
     acks: u32,
-    /// Whether there was less to send than the window allows, so that nothing is learned about a larger one.
+    /// Whether the sender did not fill the window, in which case the round is no evidence for a larger one.
     idle: bool,
 }
 
@@ -71,8 +71,8 @@ impl LowDelay {
         }
     }
 
-    /// When the newest packet was sent that the peer has acknowledged on this path: what came later says nothing of whether
-    /// it hears.
+    /// Returns the send time of the newest packet that the peer has acknowledged on this path. Packets received from
+    /// the peer later do not prove that it still receives from this side.
     pub(super) fn answered(&self) -> Option<Instant> {
         self.answered
     }
@@ -87,7 +87,7 @@ impl LowDelay {
             self.set_window(self.window.saturating_add(bytes));
         }
         self.round.acks += 1;
-        // A window that doubles must not wait for the end of the round to see that it is large enough.
+        // In slow start the window doubles, so an overshoot must be detected before the round ends.
         let overshoots = self.slow_start && self.round.acks >= SLOW_START_ACKS && self.queue() > self.target;
         if sent >= self.round.began || overshoots {
             self.end_round(now);
@@ -107,7 +107,7 @@ impl LowDelay {
         self.round = Round::new(now);
     }
 
-    /// The queueing delay of the round so far.
+    /// Returns the queueing delay measured in the current round.
     fn queue(&self) -> Duration {
         self.round.shortest - self.base
     }
@@ -169,21 +169,22 @@ impl Controller for LowDelay {
     }
 }
 
-/// Where a path begins, and what a connection keeps next to neighbours that fill every buffer.
+/// Initial window of a path, and the minimum that a connection keeps when it competes with flows that fill every
+/// buffer.
 const WINDOW_BYTES_MIN: u64 = 64 * 1024;
 
-/// What a connection may have under way at all: without a bound the window of a link that never fills, such as
-/// loopback, grows until the first change of path becomes a huge burst.
+/// Maximum window. Without it, the window on a link that never fills (such as loopback) would keep growing, and the
+/// first path change would cause a huge burst.
 const WINDOW_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// Acknowledgements that must agree on a queue before the doubling ends.
+/// Number of acknowledgements that must all indicate a queue before slow start ends early.
 const SLOW_START_ACKS: u32 = 8;
 
 /// Largest change of the window in one round trip.
 const GROWTH_PER_ROUND: f64 = 1.25;
 const SHRINK_PER_ROUND: f64 = 0.7;
 
-/// What is left of the window after a loss.
+/// Factor by which the window shrinks after a loss.
 const LOSS_REDUCTION: f64 = 0.7;
 
 #[cfg(test)]
@@ -195,14 +196,14 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
     const PACKET_BYTES: u64 = 1452;
 
-    /// A link with a queue in front of it, fed by one controller that always has something to send.
+    /// A simulated link with a bottleneck queue, fed by one controller that always has data to send.
     struct Link {
         bytes_per_s: f64,
         base: Duration,
         buffer: Duration,
     }
 
-    /// What a run looked like after its first second.
+    /// Results of a simulation, measured after its first second.
     struct Outcome {
         utilisation: f64,
         longest_queue: Duration,
@@ -213,7 +214,7 @@ mod tests {
         let start = Instant::now();
         let packet = Duration::from_secs_f64(PACKET_BYTES as f64 / link.bytes_per_s);
         let mut control = LowDelay::new(target, start);
-        // (acknowledged at, sent at), in this order, and the time at which the link is free again.
+        // Packets in flight as (ack time, send time), and the time at which the link becomes free.
         let mut under_way: VecDeque<(Instant, Instant)> = VecDeque::new();
         let (mut now, mut free) = (start, start);
         let mut outcome = Outcome { utilisation: 0.0, longest_queue: Duration::ZERO, lost: 0 };
@@ -244,8 +245,8 @@ mod tests {
 
     fn check(link: &Link, target: Duration) {
         let Outcome { utilisation, longest_queue, lost } = run(link, target, 5000 * MS);
-        assert!(utilisation > 0.95, "{utilisation} of the link");
-        assert!(longest_queue < 2 * target + MS, "queued for {longest_queue:?}");
+        assert!(utilisation > 0.95, "link utilisation is only {utilisation}");
+        assert!(longest_queue < 2 * target + MS, "queueing delay reached {longest_queue:?}");
         assert_eq!(lost, 0, "lost packets");
     }
 
@@ -263,7 +264,7 @@ mod tests {
     fn a_short_buffer_costs_some_packets_and_not_the_link() {
         let link = Link { bytes_per_s: 125e6, base: MS, buffer: 2 * MS };
         let outcome = run(&link, 3 * MS, 5000 * MS);
-        assert!(outcome.utilisation > 0.8, "{} of the link", outcome.utilisation);
+        assert!(outcome.utilisation > 0.8, "link utilisation is only {}", outcome.utilisation);
         assert!(outcome.lost > 0);
     }
 

@@ -1,9 +1,9 @@
-//! Endpoints and connections: QUIC between peers that have proved who they are.
+//! QUIC endpoints and connections between mutually authenticated peers.
 //!
-//! TLS 1.3 with certificates on both sides and no way around it, except for one that a
-//! [joiner](Peer::Joiner) has none yet; no resumption and no 0-RTT, so nothing can be
-//! replayed. A dialled connection is handed out only after the peer has accepted this side too (it says so with
-//! one byte), and an accepted one only after its peer was identified.
+//! Both sides must present a TLS 1.3 certificate; the only exception is a [joining node](Peer::Joiner), which has none
+//! yet. Session resumption and 0-RTT are disabled, so nothing can be replayed. An outgoing connection is returned only
+//! after the peer has confirmed with one byte that it accepts this side, and an incoming one only after its peer has
+//! been identified.
 
 use std::time::Duration;
 
@@ -35,29 +35,29 @@ pub use warden::WardenEndpoint;
 
 pub(crate) use agent::{Visit, dial_to_join};
 
-/// The connection ends as agreed.
+/// Close code for a normal shutdown.
 pub const CODE_DONE: u32 = 0;
 
-/// A stream was reset since its first byte names no channel.
+/// Reset code for a stream whose first byte is not a known channel.
 pub const CODE_UNKNOWN_CHANNEL: u32 = 1;
 
-/// The connection is refused: the two sides share no version. The reason lists the refusing side's versions.
+/// Close code: the two sides have no version in common. The reason lists the refusing side's versions.
 pub const CODE_VERSION: u32 = 2;
 
-/// The connection is refused: its peer shows no certificate of a node.
+/// Close code: the peer presented no node certificate.
 pub const CODE_UNIDENTIFIED: u32 = 3;
 
-/// The connection is refused: nobody takes it at the moment.
+/// Close code: the endpoint does not accept this connection at the moment.
 pub const CODE_BUSY: u32 = 4;
 
-/// Closes an endpoint and waits, within reason, until its peers know.
+/// Closes an endpoint and waits a limited time until its peers are notified.
 async fn quiet(endpoint: &quinn::Endpoint) {
     endpoint.close(CODE_DONE.into(), b"endpoint closed");
-    // A peer that is gone will not answer; its connection ends without it.
+    // The timeout covers dead peers, which never reply.
     let _ = timeout(QUIET_TIME_MAX, endpoint.wait_idle()).await;
 }
 
-/// Longest that closing an endpoint takes.
+/// Maximum time to wait when closing an endpoint.
 const QUIET_TIME_MAX: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -1,48 +1,49 @@
-//! Where peers are that have left the address by which QUIC knows them.
+//! Tracks peers whose address has changed from the one that QUIC knows.
 //!
-//! QUIC lets only the side that has dialled change its address: what comes to that side from anywhere but the address
-//! that it dialled is dropped. But whoever was dialled may be given another address just as well, or a router in front of
-//! it forgets what it has mapped where. So QUIC is told the address that it knows, and the datagrams go where the peer is.
+//! QUIC lets only the client change its address: the client drops packets from any address other than the one it
+//! dialled. But the server can get a new address too, or a NAT in front of it can lose its mapping. This module
+//! therefore reports the original address to QUIC and sends the datagrams to the peer's actual address.
 //!
-//! An address from which something comes for this endpoint, or that somebody names, is tried beside the present one, with
-//! all that is sent. When the peer has acknowledged something that was sent since, the address from which its datagrams
-//! come is the present one. Nothing here decides whose they are: QUIC drops what the peer has not encrypted.
+//! An address becomes a candidate when a datagram for this endpoint arrives from it, or when the caller suggests it.
+//! Every outgoing datagram is copied to all candidates. Once the peer acknowledges a packet that was sent after that,
+//! the source of its last datagram becomes the current address. This module does not authenticate datagrams: QUIC drops
+//! those that the peer did not encrypt.
 
 use std::net::SocketAddr;
 use std::time::Instant;
 
 use crate::addr::KeyHash;
 
-/// The paths to the peers of one endpoint, as far as they differ from what QUIC knows.
+/// The address translations of one endpoint, for peers whose address may differ from the one that QUIC knows.
 #[derive(Debug, Default)]
 pub(super) struct Paths(Vec<Path>);
 
 #[derive(Debug)]
 struct Path {
     peer: KeyHash,
-    /// By which QUIC knows the peer.
+    /// The address by which QUIC knows the peer.
     known: SocketAddr,
     present: SocketAddr,
-    /// Tried beside it, the newest one last.
+    /// Candidate addresses that are probed in addition to the current one, newest last.
     others: Vec<SocketAddr>,
-    /// When the newest of them was added.
+    /// Time at which the newest candidate was added.
     tried_since: Instant,
-    /// Where its last datagram came from.
+    /// Source address of the peer's last datagram.
     last: SocketAddr,
-    /// What comes from an unknown address is taken for this peer's.
+    /// Whether datagrams from unknown addresses are attributed to this peer.
     is_followed: bool,
 }
 
 impl Paths {
-    /// From now on this peer, which was dialled, may change its address. An endpoint follows one peer.
+    /// Allows this peer, the server side of a connection, to change its address. An endpoint follows at most one peer.
     pub(super) fn follow(&mut self, peer: KeyHash, known: SocketAddr, now: Instant) {
         self.0.retain(|path| path.peer != peer && !path.is_followed);
         self.0.push(Path { is_followed: true, ..Path::new(peer, known, now) });
     }
 
-    /// Somebody says that this peer is there.
+    /// Adds an address where the peer is reported to be as a candidate.
     pub(super) fn try_also(&mut self, peer: KeyHash, known: SocketAddr, at: SocketAddr, now: Instant) {
-        // A peer that has dialled has moved before QUIC's own eyes.
+        // Drop the entry if QUIC itself has seen the peer, a client, migrate to a new address.
         self.0.retain(|path| path.peer != peer || path.known == known);
         let place = self.0.iter().position(|path| path.peer == peer).unwrap_or_else(|| {
             self.0.push(Path::new(peer, known, now));
@@ -51,7 +52,8 @@ impl Paths {
         self.0[place].add(at, now);
     }
 
-    /// Something has come for a connection of this endpoint; by which address QUIC knows the sender.
+    /// Records a datagram received for a connection of this endpoint. Returns the address by which QUIC knows the
+    /// sender.
     pub(super) fn came(&mut self, from: SocketAddr, now: Instant) -> SocketAddr {
         let Some(path) = self.0.iter_mut().find(|path| path.is_followed) else { return from };
         path.last = from;
@@ -59,18 +61,19 @@ impl Paths {
         path.known
     }
 
-    /// Whether something from there is to be passed on as it is, or comes from where the peer that is followed is.
+    /// Returns whether a datagram from this address needs no translation: either no peer is followed, or the followed
+    /// peer is still at its original address.
     pub(super) fn is_usual(&self, from: SocketAddr) -> bool {
         self.0.iter().all(|path| !path.is_followed || path.last == from && path.known == from)
     }
 
-    /// Where a datagram goes that QUIC sends to `known`: there, and to these as well.
+    /// Returns where to send a datagram that QUIC addresses to `quic_addr`: the current address and the candidates.
     pub(super) fn to(&self, known: SocketAddr) -> (SocketAddr, Vec<SocketAddr>) {
         let path = self.0.iter().find(|path| path.known == known);
         path.map_or((known, Vec::new()), |path| (path.present, path.others.clone()))
     }
 
-    /// The peer has acknowledged something that was sent at this time.
+    /// Records that the peer has acknowledged a packet sent at time `sent`.
     pub(super) fn answered(&mut self, peer: KeyHash, sent: Instant) {
         let Some(path) = self.0.iter_mut().find(|path| path.peer == peer) else { return };
         if !path.others.is_empty() && sent > path.tried_since {
@@ -98,7 +101,7 @@ impl Path {
     }
 }
 
-/// Addresses that are tried at once beside the present one: each costs a copy of what is sent.
+/// Maximum number of candidate addresses per peer. Each one costs a copy of every outgoing datagram.
 const OTHERS_MAX: usize = 3;
 
 #[cfg(test)]
@@ -122,14 +125,14 @@ mod tests {
         let (mut paths, start) = (Paths::default(), Instant::now());
         paths.follow(PEER, at(1), start);
         assert!(paths.is_usual(at(1)) && !paths.is_usual(at(2)));
-        assert_eq!(paths.came(at(2), after(start, 10)), at(1), "QUIC knows no other address");
-        assert_eq!(paths.to(at(1)), (at(1), vec![at(2)]), "both are tried at once");
-        // It was on its way before.
+        assert_eq!(paths.came(at(2), after(start, 10)), at(1), "QUIC must see the original address");
+        assert_eq!(paths.to(at(1)), (at(1), vec![at(2)]), "both addresses must be probed");
+        // This packet was sent before the candidate was added.
         paths.answered(PEER, after(start, 5));
         assert_eq!(paths.to(at(1)).1, [at(2)]);
         paths.answered(PEER, after(start, 20));
         assert_eq!(paths.to(at(1)), (at(2), vec![]));
-        // And back.
+        // The peer returns to its original address.
         assert!(!paths.is_usual(at(1)));
         assert_eq!(paths.came(at(1), after(start, 30)), at(1));
         paths.answered(PEER, after(start, 40));
@@ -142,10 +145,10 @@ mod tests {
         let (mut paths, start) = (Paths::default(), Instant::now());
         paths.try_also(PEER, at(1), at(2), start);
         assert_eq!(paths.to(at(1)), (at(1), vec![at(2)]));
-        assert_eq!(paths.to(at(3)), (at(3), vec![]), "others are where they were");
+        assert_eq!(paths.to(at(3)), (at(3), vec![]), "other peers must not be affected");
         paths.answered(PEER, after(start, 10));
         assert_eq!(paths.to(at(1)), (at(1), vec![]));
-        // What comes from unknown addresses is QUIC's business where nobody is followed.
+        // If no peer is followed, datagrams from unknown addresses are passed to QUIC unchanged.
         assert!(paths.is_usual(at(2)));
         assert_eq!(paths.came(at(2), start), at(2));
     }

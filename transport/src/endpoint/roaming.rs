@@ -1,4 +1,4 @@
-//! The socket of a warden's endpoint, whose own address may change and whose peers' may.
+//! The socket of a warden's endpoint, which survives changes of the local address and of its peers' addresses.
 
 use std::fmt;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -19,17 +19,17 @@ use super::datagrams::Datagrams;
 use super::paths::Paths;
 use super::socket;
 
-/// What successive sockets of one endpoint share.
+/// State shared by the successive sockets of one endpoint.
 #[derive(Clone)]
 pub(super) struct Compass {
     paths: Arc<Mutex<Paths>>,
-    /// By which this endpoint knows the connection IDs that it has given away.
+    /// Key with which this endpoint recognises the connection IDs that it has issued.
     secret: u64,
 }
 
 impl Compass {
     pub(super) fn new() -> Compass {
-        // Keyed by chance.
+        // `RandomState` provides a random key.
         Compass { paths: Arc::default(), secret: RandomState::new().build_hasher().finish() }
     }
 
@@ -37,16 +37,16 @@ impl Compass {
         self.paths.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes the connection IDs of the endpoint.
+    /// Returns the endpoint's connection ID generator.
     pub(super) fn connection_ids(&self) -> HashedConnectionIdGenerator {
         HashedConnectionIdGenerator::from_key(self.secret)
     }
 
-    /// Whether a datagram belongs to a connection that was made here, as far as its first bytes tell.
+    /// Returns whether a datagram's header shows that it belongs to an established connection of this endpoint.
     fn is_for_connection(&self, datagram: &[u8]) -> bool {
         let ids = self.connection_ids();
         let id = datagram.get(1..=ids.cid_len()).map(ConnectionId::new);
-        // Those with a long header make connections, and are answered where they come from.
+        // Long-header packets belong to handshakes, and replies to them go to their source address.
         datagram.first().is_some_and(|first| first & LONG_HEADER == 0)
             && id.is_some_and(|id| ids.validate(&id).is_ok())
     }
@@ -54,18 +54,18 @@ impl Compass {
 
 impl fmt::Debug for Compass {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Compass").field("paths", &*self.paths()).finish_non_exhaustive()
+        f.debug_struct("RoamingState").field("paths", &*self.paths()).finish_non_exhaustive()
     }
 }
 
-/// A socket on the running event loop.
+/// A UDP socket that translates peer addresses, registered with the running event loop.
 #[derive(Debug)]
 pub(super) struct Roaming {
     datagrams: Arc<Datagrams>,
     compass: Compass,
-    /// From which QUIC answers, where that is not the one that is bound.
+    /// The source address that QUIC uses for replies, if it differs from the bound address.
     source: OnceLock<IpAddr>,
-    /// It may be gone: the kernel says from which address to answer.
+    /// Set when that source address may no longer exist; the kernel then chooses the source address.
     has_moved: AtomicBool,
     is_of_ipv6: bool,
 }
@@ -77,8 +77,8 @@ impl Roaming {
         Ok(Roaming { datagrams, compass, source: OnceLock::new(), has_moved, is_of_ipv6 })
     }
 
-    /// Another one with the same port, on whatever address this machine has now. Whoever learns of the new address
-    /// elsewhere knows the port already.
+    /// Creates a new socket with the same UDP port, bound to all current addresses of this machine. Keeping the port
+    /// means that a peer only needs to learn the new IP address.
     pub(super) fn moved(&self) -> io::Result<Roaming> {
         let former = self.datagrams.socket();
         let bound = former.local_addr()?;
@@ -87,7 +87,8 @@ impl Roaming {
             IpAddr::V6(_) => (AddressFamily::INET6, IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
         };
         let next = rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
-        // QUIC keeps the former one until something has come by the next. Both must allow it, and nobody else does.
+        // QUIC keeps the old socket until a packet arrives on the new one, so both need `SO_REUSEADDR`. It is cleared
+        // after the bind so that no other socket can share the UDP port.
         sockopt::set_socket_reuseaddr(former, true)?;
         sockopt::set_socket_reuseaddr(&next, true)?;
         rustix::net::bind(&next, &SocketAddr::new(anywhere, bound.port()))?;
@@ -99,19 +100,20 @@ impl Roaming {
         Ok(next)
     }
 
-    /// The address that peers know, as far as there is one.
+    /// Returns the local IP address that peers know, if there is one.
     pub(super) fn source(&self) -> io::Result<Option<IpAddr>> {
         let bound = self.datagrams.socket().local_addr()?.ip();
         let own = self.source.get().filter(|_| !self.has_moved.load(Ordering::Relaxed));
         Ok(if bound.is_unspecified() { own.copied() } else { Some(bound) })
     }
 
-    /// True if it is bound to all addresses of this machine.
+    /// Returns whether the socket is bound to the wildcard address.
     pub(super) fn is_everywhere(&self) -> io::Result<bool> {
         Ok(self.datagrams.socket().local_addr()?.ip().is_unspecified())
     }
 
-    /// An address as this socket and QUIC write it: one for both kinds has those of IPv4 as ones of IPv6.
+    /// Converts an address to the form that this socket and QUIC use: a dual-stack socket needs IPv4-mapped IPv6
+    /// addresses.
     fn written(&self, addr: SocketAddr) -> SocketAddr {
         match (addr.ip(), self.is_of_ipv6) {
             (IpAddr::V4(ip), true) => SocketAddr::new(ip.to_ipv6_mapped().into(), addr.port()),
@@ -119,7 +121,7 @@ impl Roaming {
         }
     }
 
-    /// Answers from whatever address leads to a peer.
+    /// Lets the kernel choose the source address by the route to each peer.
     pub(super) fn let_kernel_choose(&self) {
         self.has_moved.store(true, Ordering::Relaxed);
     }
@@ -142,7 +144,7 @@ impl AsyncUdpSocket for Roaming {
         };
         let (present, others) = self.compass.paths().to(canonical(transmit.destination));
         for other in others {
-            // What does not leave now is sent again by QUIC.
+            // Errors are ignored: QUIC retransmits whatever is not sent now.
             let _ = send(other);
         }
         send(present)
@@ -182,10 +184,10 @@ impl AsyncUdpSocket for Roaming {
     }
 }
 
-/// An address as everybody else writes it.
+/// Converts an IPv4-mapped IPv6 address to plain IPv4.
 pub(super) fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-/// Set in the first byte of the packets that make a connection (RFC 9000, section 17.2).
+/// The long-header bit, set in the first byte of handshake packets (RFC 9000, section 17.2).
 const LONG_HEADER: u8 = 0x80;

@@ -1,4 +1,4 @@
-//! UDP sockets with room for bursts.
+//! UDP sockets with buffers large enough for bursts.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -9,13 +9,13 @@ use tracing::debug;
 
 use super::EndpointError;
 
-/// A socket on `addr`; port 0 lets the kernel choose.
+/// Binds a socket to `addr`; with UDP port 0 the kernel chooses one.
 pub(super) fn bind(addr: SocketAddr) -> Result<UdpSocket, EndpointError> {
     open(addr).map_err(|source| EndpointError::Bind { addr, source })
 }
 
-/// A socket on the first free port of the range, beginning `offset` ports after its start and going around, so that
-/// many callers with different offsets do not all try the same ports.
+/// Binds a socket to the first free UDP port of the range, starting `offset` ports into it and wrapping around, so that
+/// callers with different offsets do not all try the same ports.
 pub(super) fn bind_in(
     ip: IpAddr,
     ports: RangeInclusive<u16>,
@@ -37,7 +37,7 @@ pub(super) fn bind_in(
     Err(EndpointError::NoPort { ip, first, last })
 }
 
-/// Whether this machine has an address.
+/// Returns whether `ip` is an address of this machine.
 pub(super) fn is_of_this_machine(ip: IpAddr) -> bool {
     !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
@@ -48,10 +48,10 @@ fn open(addr: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Gives a socket room for bursts.
+/// Enlarges the socket's buffers so that they can absorb bursts.
 pub(super) fn make_room(socket: &UdpSocket) {
-    // The forced form goes beyond the system's maximum and needs CAP_NET_ADMIN; the plain one is clamped to it.
-    // Neither is worth failing for: with small buffers a burst is lost and sent again.
+    // The `FORCE` options can exceed the system maximum but need CAP_NET_ADMIN; the plain ones are clamped to it.
+    // Failure is not fatal: with small buffers a burst is lost and retransmitted.
     let _ = sockopt::set_socket_recv_buffer_size_force(socket, BUFFER_BYTES)
         .or_else(|_| sockopt::set_socket_recv_buffer_size(socket, BUFFER_BYTES));
     let _ = sockopt::set_socket_send_buffer_size_force(socket, BUFFER_BYTES)
@@ -64,5 +64,5 @@ pub(super) fn make_room(socket: &UdpSocket) {
     );
 }
 
-/// Kernel buffer for each direction: the default of 208 KiB loses thousands of packets on loopback alone.
+/// Socket buffer size for each direction. The default of 208 KiB loses thousands of packets even on loopback.
 const BUFFER_BYTES: usize = 4 * 1024 * 1024;

@@ -1,4 +1,4 @@
-//! Where the tasks of an endpoint run.
+//! Selects the executor on which an endpoint's tasks run.
 
 use std::future::Future;
 use std::io;
@@ -12,20 +12,19 @@ use tokio::task::JoinSet;
 
 use super::datagrams::Datagrams;
 
-/// Where the tasks of an endpoint run.
+/// The executor on which an endpoint's tasks run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Tasks {
     /// On any thread of the runtime.
     #[default]
     Anywhere,
-    /// On the [`LocalSet`](tokio::task::LocalSet) that the endpoint is made and used in. Tasks of one set wake each
-    /// other without a word to the kernel, so a packet goes from the socket to whoever waits for it, and the answer
-    /// back, in one turn.
+    /// On the [`LocalSet`](tokio::task::LocalSet) in which the endpoint is created and used. Tasks of one set wake each
+    /// other without a system call, so a packet reaches its consumer and the reply is sent in one event loop iteration.
     Local,
 }
 
 impl Tasks {
-    /// Adds a task to a set that ends it when dropped.
+    /// Spawns a task in `set`, which aborts it when dropped.
     pub(super) fn add(self, set: &mut JoinSet<()>, task: impl Future<Output = ()> + Send + 'static) {
         match self {
             Tasks::Anywhere => set.spawn(task),

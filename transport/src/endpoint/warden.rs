@@ -1,4 +1,4 @@
-//! The endpoint of a warden: exactly one key is who it says, everyone else is nobody.
+//! A warden's endpoint, which authenticates each peer by one pinned key and rejects all others.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -20,12 +20,12 @@ use crate::addr::KeyHash;
 use crate::identity::WardenKey;
 use crate::version::{Protocol, Versions};
 
-/// Dials and accepts wardens whose keys it was told. Dropped, it accepts no more; its connections live on.
+/// Connects to and accepts wardens with known keys. Dropping it stops accepting; existing connections stay open.
 #[derive(Debug)]
 pub struct WardenEndpoint {
     endpoint: Endpoint,
     local_addr: SocketAddr,
-    /// The present one.
+    /// The current socket, which is replaced when the local address changes.
     socket: Lock<Arc<Roaming>>,
     compass: Compass,
     certificate: CertificateDer<'static>,
@@ -37,8 +37,8 @@ pub struct WardenEndpoint {
 }
 
 impl WardenEndpoint {
-    /// Opens a free port of the range, for [`Profile::Latency`](super::Profile::Latency). Must be called within a
-    /// tokio runtime; one of a single thread will do.
+    /// Binds to a free UDP port in the range, with [`Profile::Latency`](super::Profile::Latency). Must be called within
+    /// a tokio runtime, which may be single-threaded.
     ///
     /// # Errors
     /// [`EndpointError::NoPort`], [`EndpointError::Bind`] and [`EndpointError::Key`].
@@ -50,12 +50,12 @@ impl WardenEndpoint {
         WardenEndpoint::bind_with(key, ip, ports, Options::default())
     }
 
-    /// The same with options. Who moves memory dials from a second endpoint with
-    /// [`Profile::Bulk`](super::Profile::Bulk), since only a connection of its own keeps pages out of the way of
+    /// Like [`WardenEndpoint::bind`], but with options. The sender of memory pages connects from a second endpoint with
+    /// [`Profile::Bulk`](super::Profile::Bulk), because only a separate connection keeps pages from delaying system
     /// calls.
     ///
     /// # Errors
-    /// As [`WardenEndpoint::bind`].
+    /// See [`WardenEndpoint::bind`].
     pub fn bind_with(
         key: &WardenKey,
         ip: IpAddr,
@@ -68,7 +68,7 @@ impl WardenEndpoint {
         let tls = tls::server(credentials, allowed.clone(), offers)?;
         let server = config::server(tls, options.profile, options.profile.limits(), options.pulse)?;
 
-        // The key is random, so wardens that start together try different ports first.
+        // The key is random, so wardens that start at the same time try different UDP ports first.
         let [high, low, ..] = key.hash().0;
         let socket = socket::bind_in(ip, ports, u16::from_be_bytes([high, low]))?;
         let addr = socket.local_addr().unwrap_or(SocketAddr::new(ip, 0));
@@ -99,18 +99,18 @@ impl WardenEndpoint {
         })
     }
 
-    /// Where it listens. The address is the one that was bound, and so may be unspecified (`0.0.0.0`).
+    /// Returns the bound address, which may be unspecified (`0.0.0.0`).
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
     }
 
-    /// If this machine has lost the address that peers know, goes on from whatever address it has now, with the same port;
-    /// true if it did. Connections live on as far as their peers take a new address: those that were dialled here, and
-    /// those whose peers [follow](WardenEndpoint::follow) them.
+    /// If this machine has lost the address that peers know, switches to its current address with the same UDP port and
+    /// returns true. A connection survives if its peer accepts the new address, that is, if this side opened it or the
+    /// peer [follows](WardenEndpoint::follow) it.
     ///
     /// # Errors
-    /// [`EndpointError::Bind`]; nothing has changed then.
+    /// [`EndpointError::Bind`], in which case nothing has changed.
     pub fn follow_address(&self) -> Result<bool, EndpointError> {
         let socket = Arc::clone(&self.socket.lock().unwrap_or_else(PoisonError::into_inner));
         let unknown = |source| EndpointError::Bind { addr: self.local_addr, source };
@@ -135,16 +135,15 @@ impl WardenEndpoint {
         Ok(())
     }
 
-    /// From now on the peer of this connection, which was dialled here, may change its address, too. An endpoint follows one
-    /// peer.
+    /// Allows the peer of this outgoing connection to change its address. An endpoint follows at most one peer.
     pub fn follow(&self, connection: &Connection) {
         if let Peer::Warden(key) = *connection.peer() {
             self.compass.paths().follow(key, connection.remote_address(), Instant::now());
         }
     }
 
-    /// Somebody says that this machine has the peer of this connection now: what is sent goes there, too, until the peer has
-    /// answered.
+    /// Adds `ip` as a candidate address for the peer of this connection. Outgoing datagrams are also sent there until
+    /// the peer acknowledges one.
     pub fn try_also(&self, connection: &Connection, ip: IpAddr) {
         let known = connection.remote_address();
         if let Peer::Warden(key) = *connection.peer()
@@ -155,8 +154,9 @@ impl WardenEndpoint {
         }
     }
 
-    /// When the newest of all that the peer has acknowledged was sent to it, if anything was since either of them has another
-    /// address. Whoever looks now and then has the endpoint keep to the way that has carried it.
+    /// Returns the send time of the newest packet that the peer has acknowledged, or `None` if there is none since
+    /// either side changed its address. Call this periodically: it also makes the endpoint settle on the address that
+    /// works.
     pub fn answered(&self, connection: &Connection) -> Option<Instant> {
         let sent = connection.answered()?;
         if let Peer::Warden(key) = *connection.peer() {
@@ -165,23 +165,23 @@ impl WardenEndpoint {
         Some(sent)
     }
 
-    /// What the peer must be told to accept.
+    /// Returns the key hash that the peer must allow.
     #[must_use]
     pub fn key_hash(&self) -> KeyHash {
         KeyHash::of_certificate(&self.certificate)
     }
 
-    /// From now on accepts the warden with this key.
+    /// Starts accepting connections from the warden with this key.
     pub fn allow(&self, key: KeyHash) {
         self.allowed.allow(key);
     }
 
-    /// From now on accepts the warden with this key no more. Its connections live on until they are closed.
+    /// Stops accepting connections from the warden with this key. Its existing connections stay open.
     pub fn disallow(&self, key: KeyHash) {
         self.allowed.disallow(key);
     }
 
-    /// Dials the warden at `addr`, which must have exactly this key and must allow ours.
+    /// Connects to the warden at `addr`, which must have exactly this key and must allow this endpoint's key.
     ///
     /// # Errors
     /// See [`EndpointError`].
@@ -196,12 +196,12 @@ impl WardenEndpoint {
         Ok(Connection::new(connection, Peer::Warden(key), version))
     }
 
-    /// The next warden that dialled and that is allowed, or `None` once the endpoint is closed. Cancel-safe.
+    /// Returns the next incoming connection from an allowed warden, or `None` once the endpoint is closed. Cancel-safe.
     pub async fn accept(&self) -> Option<Connection> {
         self.accepted.lock().await.recv().await
     }
 
-    /// Closes all connections, tells the peers, and waits for that up to a second.
+    /// Closes all connections and waits up to a second for the peers to be notified.
     pub async fn close(&self) {
         quiet(&self.endpoint).await;
     }
@@ -213,7 +213,7 @@ fn route(versions: Versions, queue: mpsc::Sender<Connection>) -> Arc<Route> {
             return Err(Refusal { code: CODE_VERSION, reason: versions.to_string() });
         };
         let Some(certificate) = tls::end_entity(connection) else {
-            return Err(Refusal { code: CODE_UNIDENTIFIED, reason: "no certificate".into() });
+            return Err(Refusal { code: CODE_UNIDENTIFIED, reason: "no client certificate was presented".into() });
         };
         let peer = Peer::Warden(KeyHash::of_certificate(&certificate));
         Ok(Destination { peer, version, queue: queue.clone() })

@@ -5,8 +5,8 @@
 //! | H: u32 | T: u32 | header, H bytes | tail, T bytes   |          (little endian)
 //! ```
 //!
-//! The header is a message in the [wire](crate::wire) encoding. The tail is bytes that serde never touches: memory
-//! pages and call buffers.
+//! The header is a message in the [wire](crate::wire) encoding. The tail is raw bytes that bypass serde, such as memory
+//! pages and system call buffers.
 
 mod reader;
 mod writer;
@@ -18,10 +18,10 @@ pub use writer::Writer;
 
 use crate::wire::{MESSAGE_BYTES_MAX, WireError};
 
-/// Sends frames on a QUIC stream. Dropped, it ends the stream after what was sent.
+/// Sends frames on a QUIC stream. Dropping it finishes the stream after the frames already sent.
 pub type FrameSender = Writer<quinn::SendStream>;
 
-/// Receives frames from a QUIC stream. Dropped, it tells the peer to stop sending.
+/// Receives frames from a QUIC stream. Dropping it asks the peer to stop sending.
 pub type FrameReceiver = Reader<quinn::RecvStream>;
 
 /// Longest header of a frame, in bytes.
@@ -30,20 +30,20 @@ pub const HEADER_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
 /// Longest raw tail of a frame, in bytes: one batch of pages.
 pub const TAIL_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Bytes before the header: the two lengths.
+/// Size of the two length fields that precede the header.
 const LENGTHS_BYTES: usize = 8;
 
-/// Why a frame was not sent or received. The stream is of no use afterwards, except after [`FrameError::Message`]
-/// and [`FrameError::TailTooLong`] from a sender, which sent nothing.
+/// An error from sending or receiving a frame. The stream is unusable afterwards, except after a sender's
+/// [`FrameError::Message`] or [`FrameError::TailTooLong`], where nothing was sent.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
     /// The header could not be encoded or decoded.
-    #[error("frame header")]
+    #[error("cannot encode or decode the frame header")]
     Message(#[source] WireError),
-    /// The peer announces a header longer than [`HEADER_BYTES_MAX`].
+    /// The peer declared a header longer than [`HEADER_BYTES_MAX`].
     #[error("frame header of {0} bytes, at most {HEADER_BYTES_MAX} are allowed")]
     HeaderTooLong(usize),
-    /// The tail is, or is announced, longer than [`TAIL_BYTES_MAX`].
+    /// The actual or declared length of the tail exceeds [`TAIL_BYTES_MAX`].
     #[error("frame tail of {0} bytes, at most {TAIL_BYTES_MAX} are allowed")]
     TailTooLong(usize),
     /// The stream could not be written: the peer stopped it or the connection is gone.
@@ -55,8 +55,8 @@ pub enum FrameError {
     /// The stream ended in the middle of a frame.
     #[error("stream ended inside a frame, {0} bytes into it")]
     Truncated(usize),
-    /// An earlier `send` was dropped or failed halfway, so that the peer could not tell where this frame begins.
-    #[error("an earlier frame was sent only in part")]
+    /// An earlier `send` was cancelled or failed halfway, so the peer could not find the start of this frame.
+    #[error("stream is unusable: an earlier frame was only partly sent")]
     Torn,
 }
 

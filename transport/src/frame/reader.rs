@@ -9,7 +9,7 @@ use crate::wire;
 
 /// Receives frames from any byte stream.
 ///
-/// `recv` is cancel-safe: what was read stays in the reader, so it may stand in a `select!`.
+/// `recv` is cancel-safe: partly read frames stay in the reader, so it can be used in `select!`.
 #[derive(Debug)]
 pub struct Reader<R> {
     stream: R,
@@ -22,10 +22,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Reader { stream, buffer: BytesMut::new() }
     }
 
-    /// The next message with its tail, or `None` at the clean end of the stream.
+    /// Returns the next message and its tail, or `None` at a clean end of stream.
     ///
     /// # Errors
-    /// See [`FrameError`]. After an error the stream is of no use.
+    /// See [`FrameError`]. After an error the stream is unusable.
     pub async fn recv<T: DeserializeOwned>(&mut self) -> Result<Option<(T, Bytes)>, FrameError> {
         let Some((header, tail)) = self.recv_raw().await? else {
             return Ok(None);
@@ -34,11 +34,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Ok(Some((message, tail)))
     }
 
-    /// How many bytes the next frame takes, as soon as its sender has said so, or `None` at the clean end of the stream: for
-    /// whoever has to make room first. Cancel-safe.
+    /// Returns the size of the next frame as soon as its length fields have arrived, or `None` at a clean end of
+    /// stream. This lets the caller reserve memory before reading the frame. Cancel-safe.
     ///
     /// # Errors
-    /// As [`Reader::recv`].
+    /// See [`Reader::recv`].
     pub async fn announced(&mut self) -> Result<Option<usize>, FrameError> {
         while self.buffer.len() < LENGTHS_BYTES {
             if !self.read_on(LENGTHS_BYTES).await? {
@@ -59,9 +59,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Ok(Some((header, self.buffer.split_to(tail).freeze())))
     }
 
-    /// Reads some of the frame that takes so many bytes; false at the end of the stream before its first one.
+    /// Reads more of a frame of `needed` bytes. Returns false if the stream ends before the frame's first byte.
     async fn read_on(&mut self, needed: usize) -> Result<bool, FrameError> {
-        // Reading ahead by one buffer takes several small frames out of the stream at once.
+        // Read ahead, so that one read can fetch several small frames.
         self.buffer.reserve((needed - self.buffer.len()).max(READ_AHEAD_BYTES));
         let read = self.stream.read_buf(&mut self.buffer).await.map_err(FrameError::Read)?;
         match self.buffer.len() {
@@ -72,16 +72,16 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 }
 
-/// What only a QUIC stream can do.
+/// Operations specific to QUIC streams.
 impl Reader<quinn::RecvStream> {
-    /// Tells the peer to stop sending, with this code; its next `send` fails.
+    /// Asks the peer to stop sending, with this error code. The peer's next `send` fails.
     pub fn stop(&mut self, code: u32) {
-        // A stream that has ended already needs not be stopped.
+        // This fails only if the stream has already ended.
         let _ = self.stream.stop(code.into());
     }
 }
 
-/// The header's and the tail's length, once both are there, checked against their limits.
+/// Parses the header and tail lengths and checks their limits. Returns `None` until both have arrived.
 fn lengths(buffer: &[u8]) -> Result<Option<(usize, usize)>, FrameError> {
     let Some(&[h0, h1, h2, h3, t0, t1, t2, t3]) = buffer.first_chunk::<LENGTHS_BYTES>() else {
         return Ok(None);
@@ -97,5 +97,5 @@ fn lengths(buffer: &[u8]) -> Result<Option<(usize, usize)>, FrameError> {
     Ok(Some((header, tail)))
 }
 
-/// Room for a read beyond the frame at hand.
+/// Minimum free buffer space for a read, which allows reading past the current frame.
 const READ_AHEAD_BYTES: usize = 8 * 1024;

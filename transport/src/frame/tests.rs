@@ -1,4 +1,4 @@
-//! Frames over an in-process pipe.
+//! Tests of framing over an in-process pipe.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -22,7 +22,7 @@ fn note() -> Note {
     Note("hi".into())
 }
 
-/// What a reader makes of `bytes` followed by the end of the stream.
+/// Reads one frame from a stream that contains only `bytes`.
 async fn read(bytes: &[u8]) -> Result<Option<(Note, Bytes)>, FrameError> {
     Reader::new(bytes).recv().await
 }
@@ -53,7 +53,7 @@ async fn frames_of_every_size_arrive_in_order() {
     sender.await.unwrap();
 }
 
-/// Notes how many bytes each write brings.
+/// A writer that records the size of each write.
 struct Writes(Vec<usize>);
 
 impl AsyncWrite for Writes {
@@ -117,7 +117,7 @@ async fn a_send_after_a_dropped_send_is_refused() {
     let (message, tail) = (note(), vec![0; 1 << 20]);
     tokio::select! {
         biased;
-        _ = writer.send(&message, &tail) => panic!("the pipe holds only 64 KiB"),
+        _ = writer.send(&message, &tail) => panic!("the send should have blocked: the pipe holds only 64 KiB"),
         () = std::future::ready(()) => {}
     }
     assert!(matches!(writer.send(&note(), b"").await, Err(FrameError::Torn)));
@@ -157,7 +157,7 @@ proptest! {
     fn any_bytes_are_frames_or_an_error(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let mut reader = Reader::new(&bytes[..]);
-        // Every frame takes at least its lengths, so this ends.
+        // Every frame consumes at least its length fields, so this loop terminates.
         while let Ok(Some((_, tail))) = runtime.block_on(reader.recv::<Note>()) {
             prop_assert!(tail.len() <= bytes.len());
         }

@@ -9,12 +9,12 @@ use crate::wire;
 
 /// Sends frames on any byte stream.
 ///
-/// A `send` must be awaited to its end: a dropped one may leave half a frame behind, and every later `send` then
-/// answers [`FrameError::Torn`].
+/// A `send` is not cancel-safe: dropping it may leave half a frame on the stream, and every later `send` then fails
+/// with [`FrameError::Torn`].
 #[derive(Debug)]
 pub struct Writer<W> {
     stream: W,
-    /// Holds the frame that is being sent; kept for its allocation.
+    /// Buffer for the frame being sent, reused to avoid allocations.
     buffer: Vec<u8>,
     /// True while a frame is partly sent.
     torn: bool,
@@ -46,10 +46,10 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         Ok(())
     }
 
-    /// Ends the stream: the peer reads what was sent and then a clean end.
+    /// Finishes the stream: the peer reads the frames already sent and then a clean end of stream.
     ///
     /// # Errors
-    /// [`FrameError::Write`] if the stream is gone.
+    /// [`FrameError::Write`] if the stream is closed.
     pub async fn shutdown(&mut self) -> Result<(), FrameError> {
         self.stream.shutdown().await.map_err(FrameError::Write)
     }
@@ -70,14 +70,15 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         Ok(())
     }
 
-    /// One large frame must not keep its memory for the life of a stream.
+    /// Marks the frame as sent and shrinks the buffer, so that one large frame does not pin memory for the life of the
+    /// stream.
     fn end(&mut self) {
         self.torn = false;
         self.buffer.shrink_to(BUFFER_KEPT_BYTES);
     }
 }
 
-/// What only a QUIC stream can do.
+/// Operations specific to QUIC streams.
 impl Writer<quinn::SendStream> {
     /// Sends one frame whose tail is handed to the connection without a copy.
     ///
@@ -96,22 +97,22 @@ impl Writer<quinn::SendStream> {
         Ok(())
     }
 
-    /// Ends the stream: the peer reads what was sent and then a clean end. Later frames fail.
+    /// Finishes the stream: the peer reads the frames already sent and then a clean end of stream. Later sends fail.
     pub fn finish(&mut self) {
-        // A stream that is closed already has nothing left to finish.
+        // This fails only if the stream is already closed.
         let _ = self.stream.finish();
     }
 
-    /// Gives the stream up: the peer may lose what was sent and reads an error with this code.
+    /// Aborts the stream: the peer may lose frames already sent, and reads an error with this code.
     pub fn reset(&mut self, code: u32) {
-        // A stream that is closed already cannot be reset, and needs not be.
+        // This fails only if the stream is already closed.
         let _ = self.stream.reset(code.into());
     }
 
-    /// Lets this stream go before streams of lower priority (default 0). It orders only bytes that are not on their
-    /// way yet: it does not protect latency from a bulk transfer, a second connection does.
+    /// Sets the stream's priority (default 0); higher priorities are sent first. This orders only bytes that are not
+    /// yet in flight, so it does not protect latency from a bulk transfer. Use a second connection for that.
     pub fn set_priority(&self, priority: i32) {
-        // A stream that is closed already sends nothing more.
+        // This fails only if the stream is already closed.
         let _ = self.stream.set_priority(priority);
     }
 }
@@ -120,8 +121,8 @@ fn length(bytes: usize, bytes_max: usize) -> Option<u32> {
     u32::try_from(bytes).ok().filter(|_| bytes <= bytes_max)
 }
 
-/// Tails up to here are copied behind their header: one write costs less than one copy of 16 KiB.
+/// Tails up to this size are copied into the header's buffer, which saves a second write.
 const TAIL_COPIED_BYTES_MAX: usize = 16 * 1024;
 
-/// Capacity that an idle sender keeps.
+/// Buffer capacity that an idle sender keeps.
 const BUFFER_KEPT_BYTES: usize = 64 * 1024;

@@ -1,4 +1,4 @@
-//! The cluster's authority: the key that says which nodes belong to it.
+//! The cluster's certificate authority (CA), whose signature makes a node a member.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -15,7 +15,7 @@ use super::file::{self, Access};
 use super::{IdentityError, JoinerKey, NodeIdentity, check_name, generate};
 use crate::addr::{sha256, to_hex};
 
-/// The authority of a cluster: a certificate that every node knows, and the key that only its holders have.
+/// A cluster's CA: the certificate, which every node knows, and the private key, which only some nodes hold.
 #[derive(Debug)]
 pub struct Authority {
     certificate_pem: String,
@@ -23,8 +23,8 @@ pub struct Authority {
     key: KeyPair,
 }
 
-/// The first 128 bits of the SHA-256 of an authority's certificate: enough that nobody can make a second one that
-/// fits, and short enough for a join token.
+/// The first 128 bits of the SHA-256 of a CA certificate: long enough to resist second preimages, and short enough for
+/// a join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityPin(pub [u8; 16]);
 
@@ -36,7 +36,7 @@ impl AuthorityPin {
     }
 }
 
-/// The digits that stand in join tokens.
+/// Prints the hexadecimal form used in join tokens.
 impl fmt::Display for AuthorityPin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&to_hex(&self.0))
@@ -44,7 +44,7 @@ impl fmt::Display for AuthorityPin {
 }
 
 impl Authority {
-    /// Founds a cluster.
+    /// Creates the CA of a new cluster.
     ///
     /// # Errors
     /// [`IdentityError::Name`], [`IdentityError::Generate`] and [`IdentityError::Certificate`].
@@ -52,7 +52,8 @@ impl Authority {
         check_name(cluster_name)?;
         let key = generate()?;
         let mut params = params(cluster_name, now, AUTHORITY_VALID);
-        // Clusters of the same name must not take each other's certificates for badly signed ones of their own.
+        // Make the subject unique, so that a certificate from another cluster of the same name is reported as foreign
+        // and not as badly signed.
         let key_id = to_hex(&sha256(&key.subject_public_key_info())[..8]);
         params.distinguished_name.push(DnType::OrganizationalUnitName, key_id);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -97,8 +98,8 @@ impl Authority {
         Ok(())
     }
 
-    /// Signs a node's request: a certificate for its key and this name, in PEM, valid for 360 days. Nothing else of
-    /// what the request asks for is granted. That no other node has the name is for the caller to know.
+    /// Signs a node's certificate request. Returns a PEM certificate for its key and for `name`, valid for 360 days.
+    /// Everything else in the request is ignored. The caller must ensure that no other node has the name.
     ///
     /// # Errors
     /// [`IdentityError::Name`], [`IdentityError::Request`] and [`IdentityError::Certificate`].
@@ -120,23 +121,23 @@ impl Authority {
         Ok(certificate.pem())
     }
 
-    /// A node of this cluster that needs not join: the one where the cluster is founded.
+    /// Creates a node identity directly, without joining. Used for the first node of a cluster.
     ///
     /// # Errors
-    /// As [`Authority::sign`], and [`IdentityError::Generate`].
+    /// The errors of [`CertificateAuthority::sign`], and [`IdentityError::Generate`].
     pub fn issue(&self, name: &str, now: SystemTime) -> Result<NodeIdentity, IdentityError> {
         let (key, request) = NodeIdentity::for_joiner()?;
         let certificate_pem = self.sign(&request, name, now)?;
         JoinerKey::complete(key, certificate_pem, &self.certificate_pem)
     }
 
-    /// The authority's certificate in PEM: no secret.
+    /// Returns the CA certificate in PEM. It is not secret.
     #[must_use]
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// What a join token says about this authority.
+    /// Returns the pin that identifies this CA in a join token.
     #[must_use]
     pub fn pin(&self) -> AuthorityPin {
         AuthorityPin::of_certificate(&self.certificate)
@@ -159,12 +160,13 @@ const AUTHORITY_KEY: &str = "ca.key";
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// How long an authority's certificate is valid.
+/// Validity period of a CA certificate.
 const AUTHORITY_VALID: Duration = Duration::from_secs(10 * 365 * DAY.as_secs());
 
-/// How long a node's certificate is valid. Who was removed is refused by name, whatever he shows, so this has to be short for
-/// nobody's sake; but a cluster that is switched off until most of its certificates have ended cannot agree on new ones.
+/// Validity period of a node certificate. It need not be short, because a removed node is refused by name whatever
+/// certificate it presents. It must be long, because a cluster that stays powered off until most certificates have
+/// expired cannot commit new ones.
 const NODE_VALID: Duration = Duration::from_secs(360 * DAY.as_secs());
 
-/// How far a node's clock may be behind the authority's.
+/// How far a node's clock may lag behind the clock of the signing node.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);

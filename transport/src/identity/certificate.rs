@@ -1,4 +1,4 @@
-//! What a node's certificate says.
+//! Parsing of node certificates.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,30 +11,30 @@ use x509_parser::prelude::FromDer;
 use super::{IdentityError, check_name};
 use crate::addr::NodeId;
 
-/// The subject of a node's certificate. It says nothing about who signed it.
+/// The fields of a node certificate. Parsing does not verify the signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeCertificate {
-    /// From the public key.
+    /// Node ID, derived from the public key.
     pub(crate) id: NodeId,
-    /// The first DNS name.
+    /// Node name: the first DNS name in the certificate.
     pub(crate) name: String,
-    /// From when until when it holds.
+    /// Start and end of the validity period.
     pub(crate) holds: (SystemTime, SystemTime),
-    /// How whoever has signed it is named, DER.
+    /// Distinguished name of the issuer, in DER.
     issuer: Vec<u8>,
 }
 
 impl NodeCertificate {
-    /// Reads a certificate.
+    /// Parses a node certificate.
     pub(crate) fn parse(certificate: &CertificateDer<'_>) -> Result<NodeCertificate, IdentityError> {
         let (_, parsed) =
-            X509Certificate::from_der(certificate).map_err(|_| IdentityError::NotANode("not X.509"))?;
+            X509Certificate::from_der(certificate).map_err(|_| IdentityError::NotANode("not a valid X.509 certificate"))?;
         if parsed.is_ca() {
-            return Err(IdentityError::NotANode("it is an authority's"));
+            return Err(IdentityError::NotANode("it is a CA certificate"));
         }
         let names = parsed
             .subject_alternative_name()
-            .map_err(|_| IdentityError::NotANode("unreadable names"))?
+            .map_err(|_| IdentityError::NotANode("cannot parse the subject alternative names"))?
             .map(|extension| extension.value.general_names.as_slice())
             .unwrap_or_default();
         let name = names
@@ -43,7 +43,7 @@ impl NodeCertificate {
                 GeneralName::DNSName(name) => Some((*name).to_owned()),
                 _ => None,
             })
-            .ok_or(IdentityError::NotANode("it has no name"))?;
+            .ok_or(IdentityError::NotANode("it has no DNS name"))?;
         check_name(&name)?;
         let validity = parsed.validity();
         let holds = (time(validity.not_before.timestamp()), time(validity.not_after.timestamp()));
@@ -51,8 +51,8 @@ impl NodeCertificate {
         Ok(NodeCertificate { id: NodeId::of_public_key(parsed.public_key().raw), name, holds, issuer })
     }
 
-    /// Whether it names one of these authorities, whose certificates are in PEM. No two are named alike: a part of their keys
-    /// is in their names.
+    /// Returns whether the issuer name matches one of these CAs (PEM certificates). CA names are unique, because they
+    /// contain a hash of the CA's key.
     pub(crate) fn is_from(&self, authorities_pem: &str) -> bool {
         let names = |authority: &CertificateDer<'_>| {
             X509Certificate::from_der(authority)
@@ -64,13 +64,13 @@ impl NodeCertificate {
     }
 }
 
-/// When a certificate ends; one that cannot be read has ended.
+/// Returns when a certificate expires. A certificate that cannot be parsed counts as expired.
 pub(super) fn end(certificate: &CertificateDer<'_>) -> SystemTime {
     let parsed = X509Certificate::from_der(certificate);
     time(parsed.map_or(0, |(_, parsed)| parsed.validity().not_after.timestamp()))
 }
 
-/// Seconds since 1970-01-01 UTC; what lies before is as good as then.
+/// Converts a Unix timestamp; negative values are clamped to zero.
 fn time(unix_s: i64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(unix_s).unwrap_or(0))
 }

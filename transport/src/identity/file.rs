@@ -11,16 +11,16 @@ use rustls_pki_types::pem::PemObject;
 
 use super::IdentityError;
 
-/// Who may read a file.
+/// Permission bits of a key or certificate file.
 #[derive(Clone, Copy)]
 pub(super) enum Access {
-    /// Its owner: a private key.
+    /// Readable only by the owner; used for private keys.
     Owner = 0o600,
-    /// Everyone: a certificate.
+    /// World-readable; used for certificates.
     Everyone = 0o644,
 }
 
-/// Writes `dir/name`, and makes `dir` if it is missing. A crash leaves the old file or the new one, never a part.
+/// Atomically writes `dir/name`, creating `dir` if it is missing. A crash leaves either the old or the new file.
 pub(super) fn write(dir: &Path, name: &str, text: &str, access: Access) -> Result<(), IdentityError> {
     let path = dir.join(name);
     replace(&path, text, access).map_err(|source| IdentityError::Write { path, source })
@@ -31,7 +31,7 @@ fn replace(path: &Path, text: &str, access: Access) -> io::Result<()> {
         fs::create_dir_all(dir)?;
     }
     let draft = path.with_extension("new");
-    // A draft that a crash left behind may have other permissions.
+    // A temporary file left by a crash may have different permissions.
     match fs::remove_file(&draft) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -40,7 +40,7 @@ fn replace(path: &Path, text: &str, access: Access) -> io::Result<()> {
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     fs::rename(&draft, path)?;
-    // What others were told to be here must be here after a power cut.
+    // Sync the directory, so that the file survives a power failure once peers rely on it.
     path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
@@ -58,7 +58,7 @@ pub(super) fn read_certificate(
     Ok((text, der))
 }
 
-/// Reads a private key that only its owner can read.
+/// Reads a private key, and fails if anyone but its owner has access to the file.
 pub(super) fn read_key(dir: &Path, name: &str) -> Result<KeyPair, IdentityError> {
     let path = dir.join(name);
     let unreadable = |source| IdentityError::Read { path: path.clone(), source };

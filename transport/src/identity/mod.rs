@@ -1,4 +1,4 @@
-//! Who may speak: the cluster's authority, nodes with its certificates, join tokens, and the keys of wardens.
+//! Authentication: the cluster's CA, node certificates, join tokens and warden keys.
 
 mod authority;
 mod certificate;
@@ -19,51 +19,51 @@ pub use warden::WardenKey;
 
 pub(crate) use certificate::NodeCertificate;
 
-/// Why a key or certificate was not made, read or written.
+/// An error from creating, reading or writing a key or certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// A key pair could not be made.
-    #[error("cannot make a key pair")]
+    /// Key generation failed.
+    #[error("cannot generate a key pair")]
     Generate(#[source] rcgen::Error),
-    /// A certificate could not be made.
-    #[error("cannot make the certificate")]
+    /// Creating a certificate failed.
+    #[error("cannot create the certificate")]
     Certificate(#[source] rcgen::Error),
-    /// A signing request is damaged, or whoever made it does not own its key.
+    /// A signing request is malformed or is not signed with its own key.
     #[error("bad certificate signing request")]
     Request(#[source] rcgen::Error),
-    /// A name that a node or cluster cannot have.
+    /// An invalid node or cluster name.
     #[error("bad name {0:?}: 1 to 63 letters, digits, '-', '_' or '.', the first a letter or digit")]
     Name(String),
-    /// A certificate is damaged, or is not one of a node.
-    #[error("not the certificate of a node: {0}")]
+    /// A certificate is malformed or is not a node certificate.
+    #[error("invalid node certificate: {0}")]
     NotANode(&'static str),
-    /// The certificate belongs to another key.
-    #[error("the certificate belongs to another key")]
+    /// The certificate does not match the private key.
+    #[error("the certificate does not match the private key")]
     Mismatch,
     /// A file could not be read.
     #[error("cannot read {}", path.display())]
     Read {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// What the kernel said.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
     /// A file could not be written.
     #[error("cannot write {}", path.display())]
     Write {
-        /// The file or its directory.
+        /// Path of the file or its directory.
         path: PathBuf,
-        /// What the kernel said.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
-    /// Others than the owner may read or write a private key.
+    /// A private key file is accessible to users other than its owner.
     #[error("private key {} has mode {mode:03o}: run `chmod 600` on it, and replace it if it leaked", path.display())]
     Exposed {
-        /// The key file.
+        /// Path of the key file.
         path: PathBuf,
-        /// Its permission bits.
+        /// Permission bits of the key file.
         mode: u32,
     },
     /// A file holds no PEM certificate.
@@ -72,32 +72,32 @@ pub enum IdentityError {
     /// A file holds no private key.
     #[error("no private key in {}", path.display())]
     NoKey {
-        /// The key file.
+        /// Path of the key file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parse error.
         #[source]
         source: rcgen::Error,
     },
 }
 
-/// Ed25519 everywhere: small, quick to make, and its signatures take no randomness.
+/// Generates an Ed25519 key. All keys use Ed25519: it is small and fast to generate, and signing needs no randomness.
 fn generate() -> Result<KeyPair, IdentityError> {
     KeyPair::generate_for(&PKCS_ED25519).map_err(IdentityError::Generate)
 }
 
-/// Accepts what may stand in a certificate, on a command line and in a table.
+/// Checks that a name is safe to use in a certificate, on a command line and in a table.
 fn check_name(name: &str) -> Result<(), IdentityError> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     let begins_well = name.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
     if begins_well && name.len() <= NAME_BYTES_MAX && name.bytes().all(allowed) {
         Ok(())
     } else {
-        // The name may come from a stranger and go into a message.
+        // Truncate the name: it may come from an untrusted peer and ends up in a message.
         Err(IdentityError::Name(name.chars().take(NAME_BYTES_MAX).collect()))
     }
 }
 
-/// Longest name of a node or cluster: that of a DNS label.
+/// Maximum length of a node or cluster name, the same as for a DNS label.
 const NAME_BYTES_MAX: usize = 63;
 
 #[cfg(test)]

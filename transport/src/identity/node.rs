@@ -1,4 +1,4 @@
-//! One node's key and the certificate that the cluster's authority gave it.
+//! A node's private key and the certificate that the cluster's CA issued for it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::file::{self, Access};
 use super::{AuthorityPin, IdentityError, generate};
 use crate::addr::NodeId;
 
-/// What a node shows to others, and by what it knows them.
+/// A node's key and certificate, and the CAs that it trusts.
 #[derive(Clone, Debug)]
 pub struct NodeIdentity {
     subject: NodeCertificate,
@@ -24,7 +24,7 @@ pub struct NodeIdentity {
     key: Arc<KeyPair>,
 }
 
-/// By whose certificates a node knows the others.
+/// The CA certificates with which a node verifies its peers.
 #[derive(Clone, Debug)]
 struct Authorities {
     pem: String,
@@ -38,17 +38,18 @@ impl Authorities {
             Ok(certificates) if !certificates.is_empty() => {
                 Ok(Authorities { pem: pem.to_owned(), certificates })
             }
-            _ => Err(IdentityError::NotANode("no certificate of an authority")),
+            _ => Err(IdentityError::NotANode("no CA certificate found")),
         }
     }
 }
 
-/// A node's key while its certificate is on the way.
+/// The key of a joining node that is still waiting for its certificate.
 #[derive(Debug)]
 pub struct JoinerKey(KeyPair);
 
 impl NodeIdentity {
-    /// A fresh key, and the request (DER) that [`Authority::sign`](super::Authority::sign) takes.
+    /// Generates a key and a signing request (DER) for
+    /// [`CertificateAuthority::sign`](super::CertificateAuthority::sign).
     ///
     /// # Errors
     /// [`IdentityError::Generate`] and [`IdentityError::Certificate`].
@@ -58,7 +59,7 @@ impl NodeIdentity {
         Ok((JoinerKey(key), request))
     }
 
-    /// The request (DER) for another certificate of this node's key, which gives it more time.
+    /// Creates a signing request (DER) to renew the certificate for this node's key.
     ///
     /// # Errors
     /// [`IdentityError::Certificate`].
@@ -66,59 +67,59 @@ impl NodeIdentity {
         request(&self.key)
     }
 
-    /// This node under another certificate of the cluster. Whether an authority of that has signed it is for the
-    /// [endpoint](crate::endpoint::AgentEndpoint::renew) to find out.
+    /// Returns this identity with a new certificate. The CA's signature is not checked here but by the
+    /// [endpoint](crate::endpoint::AgentEndpoint::renew).
     ///
     /// # Errors
-    /// [`IdentityError::NotANode`], also for certificates that cannot be read, and [`IdentityError::Mismatch`].
+    /// [`IdentityError::NotNodeCertificate`], also if the certificate cannot be parsed, and
+    /// [`IdentityError::Mismatch`].
     pub fn renewed(&self, certificate_pem: String) -> Result<NodeIdentity, IdentityError> {
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
-            .map_err(|_| IdentityError::NotANode("no PEM"))?;
+            .map_err(|_| IdentityError::NotANode("not in PEM format"))?;
         let subject = subject(&certificate, &self.key)?;
         Ok(NodeIdentity { subject, certificate_pem, certificate, ..self.clone() })
     }
 
-    /// This node, which knows the others by these authorities from now on: one, or two while one takes over from the
-    /// other. Their certificates are in PEM.
+    /// Returns this identity with new trusted CAs, given as PEM certificates: one, or two during a CA rotation.
     ///
     /// # Errors
-    /// [`IdentityError::NotANode`] if there is none.
+    /// [`IdentityError::NotNodeCertificate`] if the PEM text contains no certificate.
     pub fn trusting(&self, authorities_pem: &str) -> Result<NodeIdentity, IdentityError> {
         Ok(NodeIdentity { authorities: Authorities::parse(authorities_pem)?, ..self.clone() })
     }
 
-    /// The certificates of the authorities that it knows the others by, in PEM.
+    /// Returns the trusted CA certificates in PEM.
     #[must_use]
     pub fn authorities_pem(&self) -> &str {
         &self.authorities.pem
     }
 
-    /// Whether its certificate says that it comes from this authority, whose own is in PEM.
+    /// Returns whether the node's certificate names this CA (a PEM certificate) as its issuer.
     #[must_use]
     pub fn is_from(&self, authority_pem: &str) -> bool {
         self.subject.is_from(authority_pem)
     }
 
-    /// When its certificate ends.
+    /// Returns when the node's certificate expires.
     #[must_use]
     pub fn ends(&self) -> SystemTime {
         self.subject.holds.1
     }
 
-    /// From when on it should ask for another one: a third of its time is left then.
+    /// Returns when the certificate is due for renewal, which is when a third of its validity period remains.
     #[must_use]
     pub fn renew_from(&self) -> SystemTime {
         let (begins, ends) = self.subject.holds;
         ends - ends.duration_since(begins).unwrap_or_default() / 3
     }
 
-    /// The id of the node whose certificate this is.
+    /// Returns the ID of the node that a PEM certificate belongs to.
     ///
     /// # Errors
     /// [`IdentityError::NotANode`].
     pub fn certified(certificate_pem: &str) -> Result<NodeId, IdentityError> {
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
-            .map_err(|_| IdentityError::NotANode("no PEM"))?;
+            .map_err(|_| IdentityError::NotANode("not in PEM format"))?;
         Ok(NodeCertificate::parse(&certificate)?.id)
     }
 
@@ -158,7 +159,7 @@ impl NodeIdentity {
         &self.subject.name
     }
 
-    /// The authorities that it knows the others by, and when their certificates end.
+    /// Returns the pin and the expiry time of each trusted CA.
     #[must_use]
     pub fn authorities(&self) -> Vec<(AuthorityPin, SystemTime)> {
         let certificates = self.authorities.certificates.iter();
@@ -167,7 +168,8 @@ impl NodeIdentity {
             .collect()
     }
 
-    /// The node's certificate, then those of the authorities: a joiner looks for the one that its token names.
+    /// Returns the node's certificate followed by the CA certificates, among which a joining node finds the one that
+    /// its token pins.
     pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
         [std::slice::from_ref(&self.certificate), self.authority_certificates()].concat()
     }
@@ -186,17 +188,17 @@ impl NodeIdentity {
 }
 
 impl JoinerKey {
-    /// The identity, once the authority has signed the request.
+    /// Builds the node identity from this key and the certificate that the CA has signed.
     ///
     /// # Errors
-    /// [`IdentityError::NotANode`], also for certificates that cannot be read, and [`IdentityError::Mismatch`].
+    /// [`IdentityError::NotNodeCertificate`], also if a certificate cannot be parsed, and [`IdentityError::Mismatch`].
     pub fn complete(
         self,
         certificate_pem: String,
         authorities_pem: &str,
     ) -> Result<NodeIdentity, IdentityError> {
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
-            .map_err(|_| IdentityError::NotANode("not PEM"))?;
+            .map_err(|_| IdentityError::NotANode("not in PEM format"))?;
         let authorities = Authorities::parse(authorities_pem)?;
         let subject = subject(&certificate, &self.0)?;
         Ok(NodeIdentity { subject, certificate_pem, certificate, authorities, key: Arc::new(self.0) })
@@ -208,7 +210,7 @@ fn request(key: &KeyPair) -> Result<Vec<u8>, IdentityError> {
     Ok(request.der().to_vec())
 }
 
-/// What the certificate says, if it is for this key.
+/// Parses the certificate and checks that it belongs to this key.
 fn subject(certificate: &CertificateDer<'_>, key: &KeyPair) -> Result<NodeCertificate, IdentityError> {
     let subject = NodeCertificate::parse(certificate)?;
     if subject.id == NodeId::of_public_key(&key.subject_public_key_info()) {

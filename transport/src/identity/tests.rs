@@ -1,4 +1,4 @@
-//! Certificates, files and tokens.
+//! Tests of certificates, key files and join tokens.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! Join tokens: what a person carries from a node of the cluster to a new one.
+//! Join tokens, which an administrator copies from a cluster member to a new node.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use super::AuthorityPin;
 use crate::addr::{from_hex, to_hex};
 
-/// The right to join once: `HM1-<id>-<authority>-<secret>`, all in hexadecimal.
+/// A single-use permission to join: `HM1-<id>-<CA pin>-<secret>`, all in hexadecimal.
 ///
-/// The id tells the cluster which token it is, the pin tells the joiner which cluster it is, and the secret tells the
-/// cluster that the joiner was given the token.
+/// The ID identifies the token, the pin authenticates the cluster to the joining node, and the secret authenticates the
+/// joining node to the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
     id: [u8; 4],
@@ -23,39 +23,39 @@ pub struct JoinToken {
     secret: [u8; 16],
 }
 
-/// Why a token was not made or not taken.
+/// An error from creating, parsing or redeeming a join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum TokenError {
-    /// Not the text of a token.
-    #[error("not a join token: it begins with {PREFIX} and must be copied whole")]
+    /// The string is not a token.
+    #[error("not a join token: a token starts with {PREFIX} and must be copied in full")]
     Malformed,
-    /// No such token was made here, or the secret is wrong.
-    #[error("this cluster did not make the join token")]
+    /// This cluster did not issue the token, or the secret is wrong.
+    #[error("this cluster did not issue the join token")]
     Unknown,
-    /// Its time is over.
+    /// The token has expired.
     #[error("the join token has expired: make a new one on a node of the cluster")]
     Expired,
-    /// Someone has joined with it.
+    /// A node has already joined with the token.
     #[error("the join token was used already: make a new one on a node of the cluster")]
     Used,
-    /// Too many tokens wait to be used.
-    #[error("{TOKENS_MAX} join tokens wait to be used: let some of them expire")]
+    /// Too many tokens are outstanding.
+    #[error("the limit of {TOKENS_MAX} join tokens is reached: wait for some to expire")]
     TooMany,
-    /// The system gives no random bytes.
-    #[error("the system gives no random bytes")]
+    /// The system's random number generator failed.
+    #[error("cannot get random bytes from the operating system")]
     NoRandomness,
 }
 
-/// One token as its cluster keeps it: without the secret.
+/// The cluster's record of a token. It does not contain the secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRecord {
-    /// Which token.
+    /// ID of the token.
     pub id: [u8; 4],
-    /// HMAC-SHA-256 of the secret, keyed by the id: useless for joining.
+    /// HMAC-SHA-256 of the secret, keyed by the ID. It cannot be used to join.
     pub tag: [u8; 32],
-    /// When it ends, in seconds since 1970.
+    /// Expiry time as a Unix timestamp in seconds.
     pub expires_s: u64,
-    /// Whether someone has joined with it.
+    /// Whether a node has joined with the token.
     pub used: bool,
 }
 
@@ -67,18 +67,18 @@ pub struct TokenStore {
 }
 
 impl TokenStore {
-    /// The store with these records.
+    /// Creates a store from saved records.
     #[must_use]
     pub fn from_records(records: impl IntoIterator<Item = TokenRecord>) -> TokenStore {
         TokenStore { records: records.into_iter().map(|record| (record.id, record)).collect() }
     }
 
-    /// What to save.
+    /// Returns the records that must be persisted.
     pub fn records(&self) -> impl Iterator<Item = &TokenRecord> {
         self.records.values()
     }
 
-    /// Makes a token that ends after `ttl`.
+    /// Creates a token that expires after `ttl`.
     ///
     /// # Errors
     /// [`TokenError::TooMany`] and [`TokenError::NoRandomness`].
@@ -104,13 +104,13 @@ impl TokenStore {
         Ok(token)
     }
 
-    /// Whether [`TokenStore::redeem`] would take the token.
+    /// Checks whether [`TokenStore::redeem`] would accept the token, without using it up.
     ///
     /// # Errors
-    /// As [`TokenStore::redeem`].
+    /// See [`TokenStore::redeem`].
     pub fn check(&self, token: &JoinToken, now: SystemTime) -> Result<(), TokenError> {
         let record = self.records.get(&token.id).ok_or(TokenError::Unknown)?;
-        // This compares in constant time. Whoever has not the secret learns nothing about the token.
+        // The comparison takes constant time, so a peer without the secret learns nothing about the token.
         hmac::verify(&token.key(), &token.secret, &record.tag).map_err(|_| TokenError::Unknown)?;
         if record.used {
             return Err(TokenError::Used);
@@ -121,10 +121,10 @@ impl TokenStore {
         Ok(())
     }
 
-    /// Takes a token, once.
+    /// Verifies a token and marks it as used.
     ///
     /// # Errors
-    /// [`TokenError::Unknown`] without the right secret, then [`TokenError::Used`] and [`TokenError::Expired`].
+    /// [`TokenError::Unknown`] if the secret is wrong; otherwise [`TokenError::Used`] or [`TokenError::Expired`].
     pub fn redeem(&mut self, token: &JoinToken, now: SystemTime) -> Result<(), TokenError> {
         self.check(token, now)?;
         if let Some(record) = self.records.get_mut(&token.id) {
@@ -135,26 +135,26 @@ impl TokenStore {
 }
 
 impl JoinToken {
-    /// What a member shows whose certificate has ended: not a right to join, but the word that it has joined. Its key says who
-    /// it is, and the cluster knows whether it still belongs to it.
+    /// Returns the placeholder token that a member presents when its certificate has expired. It grants nothing: the
+    /// node's key identifies it, and the cluster checks that it is still a member.
     #[must_use]
     pub fn of_member(pin: AuthorityPin) -> JoinToken {
         JoinToken { id: OF_MEMBER, pin, secret: [0; 16] }
     }
 
-    /// Whether it is one of those.
+    /// Returns whether this is the placeholder token of an existing member.
     #[must_use]
     pub fn is_of_member(&self) -> bool {
         self.id == OF_MEMBER
     }
 
-    /// The authority that the joiner must meet.
+    /// Returns the pin of the CA that the joining node must find in the cluster.
     #[must_use]
     pub fn pin(&self) -> AuthorityPin {
         self.pin
     }
 
-    /// Which token it is; no secret.
+    /// Returns the token's ID, which is not secret.
     #[must_use]
     pub fn id(&self) -> [u8; 4] {
         self.id
@@ -172,7 +172,7 @@ impl fmt::Display for JoinToken {
     }
 }
 
-/// Without the secret.
+/// Omits the secret.
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "JoinToken({})", to_hex(&self.id))
@@ -204,14 +204,14 @@ fn random<const N: usize>() -> Result<[u8; N], TokenError> {
     Ok(bytes)
 }
 
-/// What a token begins with; the number is that of its form.
+/// Prefix of every token. The digit is the format version.
 const PREFIX: &str = "HM1";
 
-/// No token has this id.
+/// ID of the placeholder token for existing members. No issued token has it.
 const OF_MEMBER: [u8; 4] = [0; 4];
 
-/// Tokens that one cluster keeps.
+/// Maximum number of token records per cluster.
 const TOKENS_MAX: usize = 1024;
 
-/// How long an ended token is remembered, so that its user hears "expired" and not "unknown".
+/// How long an expired token is remembered, so that its user gets "expired" and not "unknown".
 const KEPT_AFTER_END_S: u64 = 24 * 3600;

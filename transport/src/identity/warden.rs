@@ -1,4 +1,4 @@
-//! The key of one warden, made when it starts and gone when it ends.
+//! A warden's ephemeral key, which exists only as long as the warden runs.
 
 use rcgen::CertificateParams;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -6,8 +6,8 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use super::{IdentityError, generate};
 use crate::addr::KeyHash;
 
-/// A fresh key with a certificate that it signed itself. Nobody vouches for it: the agents exchange its
-/// [hash](WardenKey::hash) over their own connection, and the peer accepts exactly that one.
+/// A fresh key with a self-signed certificate. No CA is involved: the agents exchange its [hash](WardenKey::hash) over
+/// their own connection, and the peer accepts only that hash.
 #[derive(Debug)]
 pub struct WardenKey {
     certificate: CertificateDer<'static>,
@@ -15,7 +15,7 @@ pub struct WardenKey {
 }
 
 impl WardenKey {
-    /// Makes a key.
+    /// Generates a key and its certificate.
     ///
     /// # Errors
     /// [`IdentityError::Generate`] and [`IdentityError::Certificate`].
@@ -26,7 +26,7 @@ impl WardenKey {
         Ok(WardenKey { certificate: certificate.der().clone(), private_key: key.into() })
     }
 
-    /// What the peer is told to accept.
+    /// Returns the key hash that the peer must allow.
     #[must_use]
     pub fn hash(&self) -> KeyHash {
         KeyHash::of_certificate(&self.certificate)

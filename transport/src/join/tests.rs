@@ -1,4 +1,4 @@
-//! A cluster of two over loopback, and everyone who is not let in.
+//! Tests of accepted and refused joins over loopback.
 
 use std::net::{Ipv4Addr, UdpSocket};
 
@@ -11,7 +11,7 @@ use crate::wire;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The node where a cluster is founded.
+/// The first node of a cluster, which holds the CA.
 struct Founder {
     authority: Authority,
     endpoint: AgentEndpoint,
@@ -40,7 +40,7 @@ impl Founder {
         self.tokens.create(self.authority.pin(), HOUR, SystemTime::now()).unwrap()
     }
 
-    /// Lets one joiner try, at this time.
+    /// Runs one join attempt, with `now` as the cluster's clock.
     async fn serve(&mut self, token: &JoinToken, name: &str, now: SystemTime) -> Result<Joined, JoinError> {
         let addr = self.addr();
         let Founder { authority, joins, tokens, .. } = self;
@@ -62,13 +62,13 @@ fn loopback() -> SocketAddr {
 }
 
 async fn soon<F: Future>(future: F) -> F::Output {
-    timeout(Duration::from_secs(20), future).await.expect("it happens within the deadline")
+    timeout(Duration::from_secs(20), future).await.expect("the operation timed out")
 }
 
 async fn refused(founder: &mut Founder, token: &JoinToken, name: &str, now: SystemTime) -> JoinRefusal {
     match founder.serve(token, name, now).await {
         Err(JoinError::Refused(refusal)) => refusal,
-        other => panic!("not refused: {other:?}"),
+        other => panic!("expected a refusal, got {other:?}"),
     }
 }
 
@@ -154,7 +154,7 @@ async fn a_bad_or_taken_name_does_not_cost_the_token() {
     assert!(bad.to_string().contains("letters, digits"), "{bad}");
     assert_eq!(refused(&mut founder, &token, "n1", now).await, JoinRefusal::NameTaken("n1".into()));
     founder.serve(&token, "n2", now).await.unwrap();
-    // Without a good token nobody learns which names there are.
+    // Without a valid token, a peer cannot learn which names are taken.
     assert_eq!(refused(&mut founder, &token, "n1", now).await, JoinRefusal::Token(TokenError::Used));
 }
 
@@ -176,9 +176,9 @@ async fn without_a_common_version_the_refusal_names_both() {
     let token = founder.token();
     let text = match join(founder.addr(), &token, "n2").await {
         Err(JoinError::Endpoint(error)) => error.to_string(),
-        other => panic!("joined: {other:?}"),
+        other => panic!("expected an endpoint error, got {other:?}"),
     };
-    assert!(text.contains("speaks version 3, 2 of the protocol and this side 1"), "{text}");
+    assert!(text.contains("supports version 3, 2 and this side 1"), "{text}");
 }
 
 #[tokio::test]
@@ -199,9 +199,9 @@ async fn the_eleventh_attempt_in_a_row_is_refused() {
         refused(&mut founder, &stray, "n2", SystemTime::now()).await;
     }
     let error = join(founder.addr(), &stray, "n2").await.unwrap_err();
-    assert!(error_text(&error).contains("too many attempts"), "{error:?}");
+    assert!(error_text(&error).contains("too many join attempts"), "{error:?}");
 
-    // Those who belong to the cluster do not notice.
+    // Cluster members are not affected by the limit.
     let identity = founder.authority.issue("n2", SystemTime::now()).unwrap();
     let second = AgentEndpoint::bind(&identity, loopback()).unwrap();
     soon(second.connect(founder.addr(), None)).await.unwrap();
@@ -227,7 +227,7 @@ async fn a_joiner_that_says_nothing_is_dropped() {
     let mut founder = Founder::new();
     let silent = dial_to_join(founder.addr(), founder.authority.pin(), &Versions::default()).await.unwrap();
     let connection = founder.joins.accept().await.unwrap();
-    let answered = soon(answer(connection, async |_| panic!("nothing was asked"))).await;
+    let answered = soon(answer(connection, async |_| panic!("no request was sent, so `decide` must not run"))).await;
     assert!(matches!(answered, Err(JoinError::Silent)));
     assert!(matches!(soon(silent.connection.closed()).await, Closed::Peer { .. }));
 }

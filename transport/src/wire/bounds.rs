@@ -1,6 +1,6 @@
-//! How deep a message may be nested, and how long its strings and lists may be.
+//! Limits on the nesting depth of a message and on the length of its strings and lists.
 //!
-//! A layer between a message and the decoder, which numbers pass untouched.
+//! The limits are enforced by a wrapper around the deserializer, which passes numbers through unchanged.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -10,22 +10,22 @@ use serde::de::{
     Visitor,
 };
 
-/// Lists, options and variants inside of each other.
+/// Maximum nesting depth of lists, maps, options and enum variants.
 pub const NESTING_MAX: u32 = 16;
 
-/// Bytes of a string.
+/// Maximum length of a string in bytes.
 pub const STRING_BYTES_MAX: usize = 64 * 1024;
 
-/// Items of a list. Bytes that are more stand in a field with [`super::bytes`].
+/// Maximum number of items in a list. Longer byte arrays need a field that uses [`super::bytes`].
 pub const ITEMS_MAX: usize = 65_536;
 
-/// A part of a message, or whatever takes part in decoding it, with the levels that may still be below it.
+/// A wrapper for any serde decoding helper that tracks the remaining nesting depth.
 pub(super) struct Within<T> {
     inner: T,
     levels: u32,
 }
 
-/// A whole message.
+/// Returns the seed that decodes a whole message within the limits.
 pub(super) fn message<T: DeserializeOwned>() -> Within<PhantomData<T>> {
     Within { inner: PhantomData, levels: NESTING_MAX }
 }
@@ -36,13 +36,13 @@ impl<T> Within<T> {
     }
 
     fn below<U, E: Error>(&self, inner: U) -> Result<Within<U>, E> {
-        let too_deep = || E::custom(format_args!("more than {NESTING_MAX} levels"));
+        let too_deep = || E::custom(format_args!("message is nested more than {NESTING_MAX} levels deep"));
         Ok(Within { inner, levels: self.levels.checked_sub(1).ok_or_else(too_deep)? })
     }
 }
 
 fn short<E: Error>(length: usize, max: usize) -> Result<(), E> {
-    if length <= max { Ok(()) } else { Err(E::custom(format_args!("{length} where {max} are allowed"))) }
+    if length <= max { Ok(()) } else { Err(E::custom(format_args!("string or list has length {length}, at most {max} is allowed"))) }
 }
 
 impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Within<S> {
@@ -54,7 +54,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Within<S> {
     }
 }
 
-/// Numbers and other things without parts.
+/// Forwards the methods for scalar types unchanged.
 macro_rules! plain {
     ($($method:ident)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
@@ -63,7 +63,7 @@ macro_rules! plain {
     };
 }
 
-/// What has parts, and whether these are one level below.
+/// Forwards the methods for compound types. `below` uses up one nesting level; `same` does not.
 macro_rules! with_parts {
     ($($level:ident $method:ident($($name:ident: $type:ty),*))*) => {
         $(fn $method<V: Visitor<'de>>(self, $($name: $type,)* visitor: V) -> Result<V::Value, D::Error> {
@@ -86,7 +86,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Within<D> {
         deserialize_bytes deserialize_byte_buf deserialize_identifier deserialize_ignored_any
     }
 
-    // No type can hold itself but by way of those below.
+    // A type can be recursive only through the kinds marked `below`.
     with_parts! {
         same deserialize_str()
         same deserialize_unit_struct(name: &'static str)
@@ -100,7 +100,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Within<D> {
         below deserialize_enum(name: &'static str, variants: &'static [&'static str])
     }
 
-    /// As `str`, for which nothing is allocated before it is there.
+    /// Decodes as `str`, so that nothing is allocated before the bytes are known to exist.
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
         self.deserialize_str(visitor)
     }

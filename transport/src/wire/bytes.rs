@@ -1,23 +1,23 @@
-//! A field of many bytes, by `#[serde(with = "transport::wire::bytes")]`: they travel as those of any other list, but are
-//! not counted as its items.
+//! Serde helper for large byte fields: `#[serde(with = "transport::wire::bytes")]`. The bytes are encoded like any
+//! other list, but the item limit does not apply.
 
 use std::fmt;
 
 use serde::de::{Deserializer, Error, Visitor};
 use serde::ser::Serializer;
 
-/// Writes them.
+/// Serialises a byte field.
 ///
 /// # Errors
-/// The encoder's.
+/// Any error of the serializer.
 pub fn serialize<S: Serializer>(bytes: &[u8], encoder: S) -> Result<S::Ok, S::Error> {
     encoder.serialize_bytes(bytes)
 }
 
-/// Reads them.
+/// Deserialises a byte field.
 ///
 /// # Errors
-/// The decoder's.
+/// Any error of the deserializer.
 pub fn deserialize<'de, D: Deserializer<'de>>(decoder: D) -> Result<Vec<u8>, D::Error> {
     struct Bytes;
 
@@ -33,6 +33,6 @@ pub fn deserialize<'de, D: Deserializer<'de>>(decoder: D) -> Result<Vec<u8>, D::
         }
     }
 
-    // Not `byte_buf`, for which room would be made before they are there.
+    // `deserialize_byte_buf` would allocate the declared length before checking that the bytes exist.
     decoder.deserialize_bytes(Bytes)
 }

@@ -1,4 +1,4 @@
-//! What each action does.
+//! Executes the actions that keys are bound to.
 
 use crate::app::cursor::Step;
 use crate::app::dialog::{Dialog, Outcome};
@@ -9,7 +9,7 @@ use crate::keys::{self, Action};
 use crate::model::{NodeState, Process, ProcessRef, ProcessState};
 
 impl App {
-    /// Handles a key: the open dialog has it, or else the key table.
+    /// Passes a key to the open dialog, or else runs its action from the key table.
     pub(super) fn key(&mut self, key: Key) -> Option<Request> {
         let Some(dialog) = self.dialog.take() else { return self.act(keys::action(key)?) };
         match dialog.key(key, self.now) {
@@ -98,7 +98,7 @@ impl App {
         }
     }
 
-    /// The process that an action is for; tells the user if there is none.
+    /// Returns the selected process, or shows a warning if there is none.
     fn target(&mut self) -> Option<ProcessRef> {
         let target = self.selected_process().map(Process::id);
         if target.is_none() {
@@ -118,7 +118,7 @@ impl App {
             .map(|node| node.name.clone())
             .collect();
         if nodes.is_empty() {
-            self.warn(format!("no other node answers, so {} stays where it is", process.pid));
+            self.warn(format!("cannot move {}: no other node is reachable", process.pid));
         } else {
             self.dialog = Some(Dialog::PickNode { process, nodes, selected: 0 });
         }
@@ -127,7 +127,7 @@ impl App {
     fn send_home(&mut self) -> Option<Request> {
         let process = self.target()?;
         if self.selected_process().is_some_and(|selected| selected.state == ProcessState::Home) {
-            self.tell(format!("{} is at home at {}", process.pid, process.home));
+            self.tell(format!("{} is already at its home node {}", process.pid, process.home));
             return None;
         }
         Some(self.ask(Request::Home { process }))
@@ -140,7 +140,7 @@ impl App {
     }
 
     fn ask(&mut self, request: Request) -> Request {
-        self.tell(format!("asked: {request}"));
+        self.tell(format!("requested: {request}"));
         request
     }
 }

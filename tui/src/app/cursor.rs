@@ -1,14 +1,14 @@
-//! A selection that follows its row, not its place: lists are sorted anew all the time.
+//! A list selection that tracks a row by key rather than by index, because lists are re-sorted constantly.
 
-/// The selected row of a list whose rows are named by `K`.
+/// The selected row of a list whose rows are identified by keys of type `K`.
 #[derive(Clone, Debug)]
 pub(crate) struct Cursor<K> {
     key: Option<K>,
-    /// Where the row was last, used when it is gone.
+    /// Last known index of the selected row, used if the row disappears.
     index: usize,
 }
 
-/// A step of the selection.
+/// A movement of the selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     By(isize),
@@ -23,14 +23,14 @@ impl<K> Default for Cursor<K> {
 }
 
 impl<K: Clone + PartialEq> Cursor<K> {
-    /// The selected index in this list; `None` only if it is empty.
+    /// Returns the index of the selected row in `rows`; `None` only if `rows` is empty.
     pub(crate) fn index(&self, rows: &[K]) -> Option<usize> {
         let last = rows.len().checked_sub(1)?;
         let found = self.key.as_ref().and_then(|key| rows.iter().position(|row| row == key));
         Some(found.unwrap_or(self.index.min(last)))
     }
 
-    /// Selects another row of this list.
+    /// Moves the selection within `rows`.
     pub(crate) fn step(&mut self, rows: &[K], step: Step) {
         let (Some(index), Some(last)) = (self.index(rows), rows.len().checked_sub(1)) else { return };
         self.index = match step {
@@ -41,7 +41,7 @@ impl<K: Clone + PartialEq> Cursor<K> {
         self.key = rows.get(self.index).cloned();
     }
 
-    /// Takes note of where the selected row is now, so that its neighbour is selected when it goes.
+    /// Records the current index of the selected row, so that a neighbour is selected if the row disappears.
     pub(crate) fn settle(&mut self, rows: &[K]) {
         if let Some(index) = self.index(rows) {
             self.index = index;
@@ -60,9 +60,9 @@ mod tests {
         assert_eq!(cursor.index(&[] as &[char]), None);
         cursor.step(&['a', 'b', 'c'], Step::By(1));
         assert_eq!(cursor.index(&['a', 'b', 'c']), Some(1));
-        assert_eq!(cursor.index(&['b', 'c', 'a']), Some(0), "sorted anew");
+        assert_eq!(cursor.index(&['b', 'c', 'a']), Some(0), "the selection must follow its row after re-sorting");
         cursor.settle(&['c', 'a', 'b']);
-        assert_eq!(cursor.index(&['c', 'a']), Some(1), "gone, and it was the last");
+        assert_eq!(cursor.index(&['c', 'a']), Some(1), "removing the selected last row must select the new last row");
     }
 
     #[test]

@@ -1,54 +1,54 @@
-//! The dialogs: each takes the keys while it is open. A dialog that can do harm ignores keys that were typed
-//! before it could be read, and its first choice does nothing.
+//! Modal dialogs: an open dialog receives all keys. A dialog that confirms a destructive action ignores keys typed
+//! before the user could read it, and defaults to "no".
 
 use std::time::Duration;
 
 use crate::event::{Key, Request, Signal};
 use crate::model::ProcessRef;
 
-/// Keys this soon after a dialog opened were meant for what was there before.
+/// Time after a confirmation opens during which keys are ignored as type-ahead.
 pub(crate) const TYPE_AHEAD: Duration = Duration::from_millis(300);
 
-/// Characters that a filter has at most.
+/// Maximum length of a filter, in characters.
 const FILTER_CHARACTERS_MAX: usize = 200;
 
-/// Rows that a page key scrolls a text by.
+/// Number of rows that PageUp and PageDown scroll a text dialog by.
 const SCROLL_PAGE: usize = 10;
 
-/// The dialog that is open.
+/// The open dialog and its state.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Dialog {
-    /// The key table.
+    /// List of key bindings.
     Help { scroll: usize },
-    /// All that is known of the selected row.
+    /// Full details of the selected row.
     Details { scroll: usize },
-    /// Where to move the process.
+    /// Menu of target nodes for a migration.
     PickNode { process: ProcessRef, nodes: Vec<String>, selected: usize },
-    /// Which signal to send.
+    /// Menu of signals to send.
     PickSignal { process: ProcessRef, selected: usize },
-    /// Whether to do it, no by default.
+    /// Yes/no confirmation of a request; the default is no.
     Confirm { request: Request, yes: bool, opened: Duration },
-    /// The filter being typed.
+    /// Input field for the process filter.
     Filter { text: String },
-    /// What the agent says of the process; `None` until it has answered.
+    /// The agent's explanation of where the process can migrate; `reply` is `None` until it arrives.
     Why { process: ProcessRef, answer: Option<Result<String, String>>, scroll: usize },
 }
 
-/// What a key did to a dialog.
+/// Result of passing a key to a dialog.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Outcome {
-    /// The dialog is open, perhaps as another one.
+    /// The dialog stays open, or is replaced by this one.
     Open(Dialog),
-    /// It is closed without effect.
+    /// The dialog closed without effect.
     Closed,
-    /// It is closed and this is to be done.
+    /// The dialog closed and produced this request.
     Ask(Request),
-    /// It is closed and processes are to be filtered so.
+    /// The dialog closed and set the process filter to this text.
     Filter(String),
 }
 
 impl Dialog {
-    /// Handles a key; `now` is the time since the dashboard began.
+    /// Handles a key; `now` is the time since the dashboard started.
     pub(crate) fn key(self, key: Key, now: Duration) -> Outcome {
         if matches!(key, Key::Esc | Key::Interrupt) {
             return Outcome::Closed;
@@ -67,7 +67,7 @@ impl Dialog {
     }
 }
 
-/// The letter that picks a row directly, if there are that few.
+/// Returns the shortcut letter for a menu row, or `None` if the letters have run out.
 pub(crate) fn letter(index: usize) -> Option<char> {
     ('a'..='z').filter(|letter| !matches!(letter, 'j' | 'k' | 'q')).nth(index)
 }
@@ -139,7 +139,7 @@ fn filter_key(key: Key, mut text: String) -> Outcome {
     Outcome::Open(Dialog::Filter { text })
 }
 
-/// The selected row of a menu after a key: arrows step, letters pick.
+/// Returns the selected menu row after a key: arrow keys move the selection, letters jump to a row.
 fn stepped(key: Key, selected: usize, rows: usize) -> usize {
     let last = rows.saturating_sub(1);
     match key {
@@ -189,7 +189,7 @@ mod tests {
         let dialog =
             Dialog::PickNode { process: process(), nodes: vec!["n2".into(), "n3".into()], selected: 0 };
         let Outcome::Open(dialog) = dialog.key(Key::Char('b'), Duration::ZERO) else {
-            panic!("a letter only selects")
+            panic!("a letter must select a row without closing the dialog")
         };
         let expected = Request::Move { process: process(), node: "n3".into() };
         assert_eq!(dialog.key(Key::Enter, Duration::ZERO), Outcome::Ask(expected));
@@ -209,11 +209,11 @@ mod tests {
         let mut dialog = Dialog::Filter { text: String::new() };
         for _ in 0..FILTER_CHARACTERS_MAX + 5 {
             let Outcome::Open(next) = dialog.key(Key::Char('ä'), Duration::ZERO) else {
-                panic!("typing keeps it open")
+                panic!("typing must keep the dialog open")
             };
             dialog = next;
         }
-        let Outcome::Filter(text) = dialog.key(Key::Enter, Duration::ZERO) else { panic!("enter filters") };
+        let Outcome::Filter(text) = dialog.key(Key::Enter, Duration::ZERO) else { panic!("Enter must apply the filter") };
         assert_eq!(text.chars().count(), FILTER_CHARACTERS_MAX);
     }
 }

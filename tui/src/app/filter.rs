@@ -1,18 +1,18 @@
-//! Which processes are shown: `user=ana at=bravo`, or plain words that the command contains.
+//! The process filter: conditions such as `user=ana at=bravo`, or plain words to search for in the command.
 
 use crate::model::Process;
 
-/// Conditions that a process must all meet; none at all shows every process.
+/// Conditions that a process must all meet to be shown; an empty filter shows every process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Filter {
     text: String,
     conditions: Vec<(Field, String)>,
 }
 
-/// What a condition looks at.
+/// The process field that a condition tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Field {
-    /// The command contains it, or the pid equals it.
+    /// A bare word, which matches part of the command or the whole PID.
     Word,
     Pid,
     Command,
@@ -22,24 +22,24 @@ enum Field {
     State,
 }
 
-/// A filter names a field that does not exist.
+/// Error for a filter that names an unknown field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no field `{0}` to filter by; there are pid, command, user, home, at, state")]
+#[error("unknown filter field `{0}`; use pid, command, user, home, at or state")]
 pub(crate) struct UnknownField(String);
 
 impl Filter {
-    /// Reads a filter as the user types it: conditions between blanks, several values between commas.
+    /// Parses a filter typed by the user: conditions are separated by spaces, alternative values by commas.
     pub(crate) fn parse(text: &str) -> Result<Filter, UnknownField> {
         let conditions = text.split_whitespace().map(condition).collect::<Result<_, _>>()?;
         Ok(Filter { text: text.trim().to_owned(), conditions })
     }
 
-    /// As it was typed.
+    /// Returns the filter as it was typed.
     pub(crate) fn text(&self) -> &str {
         &self.text
     }
 
-    /// True if this process is to be shown.
+    /// Returns whether `process` meets all conditions.
     pub(crate) fn admits(&self, process: &Process) -> bool {
         self.conditions.iter().all(|(field, values)| {
             values.split(',').any(|value| match field {

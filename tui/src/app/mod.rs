@@ -1,4 +1,4 @@
-//! What the dashboard knows and how each event changes it: no terminal, no clock, no connection.
+//! The dashboard's state and how each event updates it. Uses no terminal, clock or connection.
 
 mod act;
 mod cursor;
@@ -19,10 +19,10 @@ use crate::theme::Theme;
 /// How long a message stays in the status line.
 const NOTICE_TIME: Duration = Duration::from_secs(10);
 
-/// Views shown per second at most, by choice of the user.
+/// Refresh rates that the user can choose from, in views per second.
 const RATES_HZ: [f32; 5] = [0.2, 0.5, 1.0, 2.0, 4.0];
 
-/// Index of the rate to begin with: 2 Hz.
+/// Index into `RATES_HZ` of the initial rate, 2 Hz.
 const RATE_AT_START: usize = 3;
 
 /// The dashboard's whole state; only [`update`] changes it.
@@ -31,14 +31,14 @@ pub struct App {
     pub(crate) theme: Theme,
     pub(crate) utc_offset_s: i32,
     pub(crate) view: Option<View>,
-    /// The newest view while the picture is held.
+    /// The newest view received while the display is paused.
     held_back: Option<View>,
     pub(crate) conversations: Vec<Conversation>,
     pub(crate) paused: bool,
-    /// Why the agent does not answer.
+    /// Why the agent is unreachable, if it is.
     pub(crate) unreachable: Option<String>,
     pub(crate) pane: Pane,
-    /// Which of flows and events was looked at last, where there is room for one.
+    /// Flows or events, whichever had the focus last; shown when only one of them fits.
     pub(crate) lower: Pane,
     pub(crate) zoomed: bool,
     pub(crate) sort: Sort,
@@ -47,7 +47,7 @@ pub struct App {
     pub(crate) notice: Option<Notice>,
     node: Cursor<String>,
     process: Cursor<ProcessRef>,
-    /// Rows that flows and events are scrolled by; events count from the newest.
+    /// Scroll offsets of the flows and events panes, in rows; events count from the newest.
     pub(crate) flow_scroll: usize,
     pub(crate) event_scroll: usize,
     rate: usize,
@@ -55,7 +55,7 @@ pub struct App {
     now: Duration,
 }
 
-/// A part of the screen that can have the keys.
+/// A part of the screen that can have the keyboard focus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pane {
     Nodes,
@@ -72,7 +72,7 @@ pub(crate) struct Notice {
     until: Duration,
 }
 
-/// Changes the state by one event and returns what the caller is to do, if anything.
+/// Applies one event to the state and returns the request, if any, that the caller must execute.
 pub fn update(app: &mut App, event: Event) -> Option<Request> {
     match event {
         Event::Key(key) => app.key(key),
@@ -108,7 +108,7 @@ pub fn update(app: &mut App, event: Event) -> Option<Request> {
 }
 
 impl App {
-    /// A dashboard that has seen nothing yet. Times are shown `utc_offset_s` seconds east of UTC.
+    /// Creates a dashboard that has no view yet. Times are shown `utc_offset_s` seconds east of UTC.
     #[must_use]
     pub fn new(theme: Theme, utc_offset_s: i32) -> App {
         App {
@@ -136,12 +136,12 @@ impl App {
         }
     }
 
-    /// Views to show per second at most.
+    /// Returns the maximum number of views to display per second.
     pub(crate) fn rate_hz(&self) -> f32 {
         RATES_HZ[self.rate]
     }
 
-    /// The processes that the filter admits, in the chosen order.
+    /// Returns the processes that match the filter, in the chosen sort order.
     pub(crate) fn processes(&self) -> Vec<&Process> {
         let all = self.view.iter().flat_map(|view| &view.processes);
         let mut processes: Vec<&Process> = all.filter(|process| self.filter.admits(process)).collect();
@@ -149,22 +149,22 @@ impl App {
         processes
     }
 
-    /// The index of the selected one in [`App::processes`].
+    /// Returns the index of the selected process in [`App::processes`].
     pub(crate) fn selected_process_index(&self) -> Option<usize> {
         self.process.index(&self.process_rows())
     }
 
-    /// The selected process.
+    /// Returns the selected process.
     pub(crate) fn selected_process(&self) -> Option<&Process> {
         self.processes().get(self.selected_process_index()?).copied()
     }
 
-    /// The index of the selected node.
+    /// Returns the index of the selected node.
     pub(crate) fn selected_node_index(&self) -> Option<usize> {
         self.node.index(&self.node_rows())
     }
 
-    /// The selected node.
+    /// Returns the selected node.
     pub(crate) fn selected_node(&self) -> Option<&Node> {
         self.view.as_ref()?.nodes.get(self.selected_node_index()?)
     }
@@ -181,8 +181,8 @@ impl App {
         if view.v != VIEW_VERSION {
             let theirs = view.v;
             self.unreachable = Some(format!(
-                "it speaks version {theirs} of the view and this dashboard version {VIEW_VERSION}; \
-                 use the same release on both sides"
+                "the agent sends view version {theirs}, this dashboard needs version {VIEW_VERSION}; \
+                 use the same release for both"
             ));
             return;
         }
@@ -195,7 +195,7 @@ impl App {
     }
 
     fn show(&mut self, view: View) {
-        // Whoever reads old events keeps them in sight while new ones arrive below.
+        // If the user has scrolled to older events, keep those visible as new ones arrive.
         let newest = self.view.as_ref().and_then(|old| old.events.last());
         if self.event_scroll > 0
             && let Some(before) = newest.and_then(|last| view.events.iter().rposition(|event| event == last))

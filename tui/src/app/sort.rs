@@ -1,17 +1,17 @@
-//! In which order the processes are shown.
+//! Sort order of the process table.
 
 use std::cmp::Ordering;
 
 use crate::model::Process;
 
-/// A column and a direction.
+/// A sort column and a direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sort {
     pub(crate) by: SortKey,
     pub(crate) reversed: bool,
 }
 
-/// The columns to sort by, in the order in which one key goes through them.
+/// The sort columns, in the order in which the sort key cycles through them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SortKey {
     Cpu,
@@ -23,7 +23,7 @@ pub(crate) enum SortKey {
 }
 
 impl SortKey {
-    /// The one after this.
+    /// Returns the next sort column in the cycle.
     pub(crate) fn next(self) -> SortKey {
         match self {
             SortKey::Cpu => SortKey::Memory,
@@ -35,7 +35,7 @@ impl SortKey {
         }
     }
 
-    /// Its name in the pane's title.
+    /// Returns the column's name as shown in the pane's title.
     pub(crate) fn word(self) -> &'static str {
         match self {
             SortKey::Cpu => "cpu",
@@ -55,8 +55,8 @@ impl Default for Sort {
 }
 
 impl Sort {
-    /// Sorts: amounts from large to small, names and numbers from small to large, equal rows by their identity,
-    /// so that no row jumps without a cause.
+    /// Sorts quantities in descending order, and PIDs and commands in ascending order. Ties are broken by PID and home,
+    /// so that rows do not jump around.
     pub(crate) fn apply(self, processes: &mut [&Process]) {
         processes.sort_by(|a, b| {
             let order = match self.by {
@@ -73,7 +73,7 @@ impl Sort {
     }
 }
 
-/// Compares what is shown, whole per cents: noise behind the point must not swap rows.
+/// Compares CPU usage in whole percent, as displayed, so that noise in the decimals does not swap rows.
 fn amount(a: Option<f32>, b: Option<f32>) -> Ordering {
     a.unwrap_or(-1.0).round().total_cmp(&b.unwrap_or(-1.0).round())
 }

@@ -1,4 +1,4 @@
-//! All that is known of one process or one node.
+//! Draws the full details of one process or node.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
@@ -8,7 +8,7 @@ use crate::draw::text::{bytes, bytes_rate, clock, count, pause, put, wrapped};
 use crate::draw::{Frame, events, nodes, nothing, processes};
 use crate::model::{LoggedEvent, Node, Process, View};
 
-/// Draws the pane: the selected process.
+/// Draws the details pane for the selected process.
 pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App) {
     let title = match app.selected_process() {
         Some(process) => format!("Detail: {} {}", process.pid, process.command),
@@ -29,7 +29,7 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App) {
     }
 }
 
-/// The title and the lines of what the details dialog shows: the selected row of the focused pane.
+/// Returns the title and lines of the details dialog for the selected row of the focused pane.
 pub(super) fn of_selected(app: &App) -> (String, Vec<String>) {
     let nothing = || ("Detail".to_owned(), vec!["nothing is selected".to_owned()]);
     let Some(view) = &app.view else { return nothing() };
@@ -42,7 +42,7 @@ pub(super) fn of_selected(app: &App) -> (String, Vec<String>) {
     }
 }
 
-/// The process in one line.
+/// Returns a one-line summary of a process.
 pub(super) fn in_one_line(process: &Process) -> String {
     let rss = process.rss_bytes.map_or("-".to_owned(), bytes);
     format!(
@@ -91,8 +91,8 @@ fn of_node(node: &Node, view: &View, app: &App) -> Vec<String> {
     let seen = node.last_seen_unix_ms.map_or("never".to_owned(), |ms| clock(ms, app.utc_offset_s));
     let mut lines = vec![
         format!("state {}   last seen {seen}   round trip {rtt}", nodes::state(node, view)),
-        format!("cpu {cpu} of {} processors   memory {memory}", node.cpus),
-        format!("guests here {}   own processes away {}", node.guests, node.away),
+        format!("cpu {cpu} of {} cores   memory {memory}", node.cpus),
+        format!("guest processes {}   own processes away {}", node.guests, node.away),
     ];
     lines.extend(lately(view, app, |event| event.node.as_ref() == Some(&node.name)));
     lines

@@ -1,4 +1,4 @@
-//! The dialogs, above everything else.
+//! Draws the dialogs on top of everything else.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Offset, Rect};
@@ -12,7 +12,7 @@ use crate::event::{Request, Signal};
 use crate::keys::TABLE;
 use crate::model::{ProcessRef, View};
 
-/// A text is not made wider than this, for it to be read.
+/// Maximum width of a text dialog, for readability.
 const TEXT_COLUMNS_MAX: u16 = 100;
 
 /// Draws the dialog in the middle of the screen.
@@ -25,7 +25,7 @@ pub(super) fn dialog(buffer: &mut Buffer, app: &App, dialog: &Dialog) {
         }
         Dialog::Why { process, answer, scroll } => {
             let line = match answer {
-                None => "asking the nodes...",
+                None => "querying the nodes...",
                 Some(Ok(text)) => text,
                 Some(Err(reason)) => reason,
             };
@@ -79,14 +79,14 @@ fn menu(buffer: &mut Buffer, app: &App, title: &str, rows: &[String], selected: 
 fn confirm(buffer: &mut Buffer, app: &App, request: &Request, yes: bool) {
     let question = match request {
         Request::Signal { process, signal } => {
-            format!("Send {signal} to {}? It {}.", name(app, process), signal.effect())
+            format!("Send {signal} to {}? Effect: {}.", name(app, process), signal.effect())
         }
         other => format!("Really {other}?"),
     };
     let width = usize::from(buffer.area.width.saturating_sub(6)).clamp(1, 70);
     let lines = wrapped(&question, width);
     let longest = lines.iter().map(|line| columns(line)).max().unwrap_or(0).max(20);
-    let inner = popup(buffer, app, "Sure?", "Esc cancels", longest, lines.len() + 2);
+    let inner = popup(buffer, app, "Confirm", "Esc cancels", longest, lines.len() + 2);
     for (place, line) in inner.rows().zip(&lines) {
         put(buffer, place, line, app.theme.plain());
     }
@@ -103,7 +103,7 @@ fn confirm(buffer: &mut Buffer, app: &App, request: &Request, yes: bool) {
 fn filter(buffer: &mut Buffer, app: &App, typed: &str) {
     let note = "user= at= home= state= pid= command= or a word";
     let inner = popup(buffer, app, "Filter", note, 60, 1);
-    // The end is where the user types, so it is the end that stays in sight.
+    // If the text is too long, keep its end visible, because that is where the user types.
     let mut shown = typed;
     while columns(shown) + 1 > usize::from(inner.width) && !shown.is_empty() {
         shown = shown.split_at(shown.chars().next().map_or(0, char::len_utf8)).1;
@@ -112,7 +112,7 @@ fn filter(buffer: &mut Buffer, app: &App, typed: &str) {
     put(buffer, rest, "_", app.theme.key());
 }
 
-/// An empty box in the middle, large enough for this many columns and rows if the screen is.
+/// Draws an empty centred box for `width` columns and `rows` rows, clipped to the screen, and returns its interior.
 fn popup(buffer: &mut Buffer, app: &App, title: &str, note: &str, width: usize, rows: usize) -> Rect {
     let least = columns(title).max(columns(note) + 2) + 6;
     let width = u16::try_from(width.saturating_add(4).max(least)).unwrap_or(u16::MAX).min(buffer.area.width);
@@ -142,7 +142,7 @@ fn name(app: &App, id: &ProcessRef) -> String {
     }
 }
 
-/// What helps to choose a node: its load, its free memory, and whether it is home.
+/// Formats a row of the node menu: the node's state, load and free memory, and whether it is the process's home.
 fn candidate(view: Option<&View>, process: &ProcessRef, node: &str) -> String {
     let home = if process.home == node { "  (home)" } else { "" };
     let Some(found) = view.and_then(|view| view.nodes.iter().find(|found| found.name == node)) else {

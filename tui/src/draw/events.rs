@@ -1,4 +1,4 @@
-//! The events pane: the newest above, each with its sign.
+//! Draws the events pane: newest event first, each with a marker for its level.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
@@ -8,19 +8,19 @@ use crate::draw::text::{clock, put, wrapped};
 use crate::draw::{Frame, nothing};
 use crate::model::EventLevel;
 
-/// Columns before the sentence: blank, time, blank, sign, blank.
+/// Columns before an event's text: space, time, space, level marker, space.
 const INDENT: u16 = 12;
 
-/// Lines that one event takes at most.
+/// Maximum number of lines per event.
 const LINES_MAX: usize = 3;
 
-/// Draws the pane.
+/// Draws the events pane.
 pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
     let note = if app.event_scroll > 0 { format!("{} newer above", app.event_scroll) } else { String::new() };
     let frame = Frame { title: "4 Events", note: &note, focused: app.pane == Pane::Events, boxed };
     let inner = frame.draw(buffer, area, app);
     let Some(view) = app.view.as_ref().filter(|view| !view.events.is_empty()) else {
-        nothing(buffer, inner, app, "nothing happened yet");
+        nothing(buffer, inner, app, "no events yet");
         return;
     };
     let mut lines = inner.rows();
@@ -43,7 +43,7 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
     }
 }
 
-/// A sign for each level: no level is told by its colour alone.
+/// Returns the marker for an event level, so that no level is shown by colour alone.
 pub(super) fn sign(level: EventLevel) -> &'static str {
     match level {
         EventLevel::Info => " ",

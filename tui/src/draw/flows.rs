@@ -1,4 +1,5 @@
-//! Traffic between nodes: as a line, a list or a matrix, by the room there is. Below it, which program talks to which.
+//! Draws traffic between nodes as one line, a list or a matrix, depending on the space, and below it the connections
+//! between programs.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use crate::draw::text::{bytes_rate, count, put, put_right};
 use crate::draw::{Frame, nothing};
 use crate::model::{Conversation, Flow, FlowKind, View};
 
-/// Columns of the matrix: the sender's name, and each receiver.
+/// Widths of the matrix's sender column and of each receiver column.
 const FROM_COLUMN: u16 = 9;
 const TO_COLUMN: u16 = 10;
 
@@ -31,7 +32,7 @@ const PROGRAM_COLUMNS: &[Column] = &[
     Column::fixed("BYTES/s", 7, 2).right(),
 ];
 
-/// Draws the pane.
+/// Draws the flows pane.
 pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
     let focused = app.pane == Pane::Flows;
     let frame = Frame { title: "3 Flows", note: "calls and bytes per second", focused, boxed };
@@ -53,7 +54,7 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
     programs(buffer, lower, app);
 }
 
-/// Those whose bytes go between nodes stand out.
+/// Draws the table of connections between programs, highlighting those whose traffic crosses nodes.
 fn programs(buffer: &mut Buffer, area: Rect, app: &App) {
     let row = |conversation: &Conversation| {
         let Conversation { from, to, crosses_nodes, bytes_per_s, .. } = conversation;
@@ -90,7 +91,7 @@ fn nodes(buffer: &mut Buffer, inner: Rect, app: &App, focused: bool) {
     }
 }
 
-/// The largest flows in one line.
+/// Draws the largest flows on a single line.
 pub(super) fn line(buffer: &mut Buffer, area: Rect, app: &App) {
     if area.is_empty() {
         return;
@@ -131,7 +132,7 @@ fn list(buffer: &mut Buffer, area: Rect, app: &App, view: &View, focused: bool) 
     table(buffer, area, COLUMNS, &rows, selected, focused, app.theme);
 }
 
-/// A row for each sender, a column for each receiver: calls above, bytes below, and `+` where pages flow too.
+/// Draws a row per sender and a column per receiver. A cell shows calls above bytes, and `+` if pages flow too.
 fn matrix(buffer: &mut Buffer, area: Rect, app: &App, view: &View, names: &[&str]) {
     let (titles, body) = top(area, 1);
     put(buffer, Rect { x: titles.x + 1, width: FROM_COLUMN - 1, ..titles }, "FROM\\TO", app.theme.heading());
@@ -161,7 +162,7 @@ fn matrix(buffer: &mut Buffer, area: Rect, app: &App, view: &View, names: &[&str
     }
 }
 
-/// The processes that forward most.
+/// Draws the processes that forward the most system calls.
 fn callers(buffer: &mut Buffer, area: Rect, app: &App, view: &View) {
     let (title, body) = top(area, 2);
     let mut callers: Vec<_> = view.processes.iter().filter(|process| process.calls_per_s >= 1.0).collect();
@@ -190,7 +191,7 @@ fn cells(line: Rect) -> impl Iterator<Item = Rect> {
     })
 }
 
-/// The ends of all flows, in the order of the nodes pane, unknown ones last.
+/// Returns the nodes that send or receive any flow, in the order of the nodes pane, with unknown nodes last.
 fn names(view: &View) -> Vec<&str> {
     let mut ends: BTreeSet<&str> =
         view.flows.iter().flat_map(|flow| [flow.from.as_str(), flow.to.as_str()]).collect();
@@ -200,7 +201,7 @@ fn names(view: &View) -> Vec<&str> {
     names
 }
 
-/// By bytes, and in a fixed order where they are equal.
+/// Returns the flows by descending byte rate, with ties in a fixed order.
 fn largest_first(view: &View) -> Vec<&Flow> {
     let mut flows: Vec<&Flow> = view.flows.iter().collect();
     flows.sort_by(|a, b| {

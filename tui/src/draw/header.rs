@@ -1,4 +1,4 @@
-//! The lines outside the panes: the cluster above, the keys and the status below.
+//! Draws the lines outside the panes: the cluster summary at the top, key hints and status at the bottom.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
@@ -9,7 +9,7 @@ use crate::draw::{details, layout::left};
 use crate::keys::TABLE;
 use crate::model::{NodeState, ProcessState, View};
 
-/// The cluster in one line; instead of it, when the agent does not answer, that it does not and why.
+/// Draws the one-line cluster summary or, if the agent is unreachable, the reason.
 pub(super) fn header(buffer: &mut Buffer, area: Rect, app: &App) {
     if let Some(reason) = &app.unreachable {
         let of = match &app.view {
@@ -26,7 +26,7 @@ pub(super) fn header(buffer: &mut Buffer, area: Rect, app: &App) {
         return;
     };
     let time = clock(view.taken_at_unix_ms, app.utc_offset_s);
-    // Minutes are enough here: seconds would repaint an idle screen all the time.
+    // Show only hours and minutes: seconds would keep repainting an idle screen.
     let right = format!(" {}{} ", if app.paused { "PAUSED  " } else { "" }, &time[..5]);
     let room = area.width.saturating_sub(u16::try_from(right.len()).unwrap_or(u16::MAX));
     let (summary, _) = left(area, room);
@@ -35,7 +35,7 @@ pub(super) fn header(buffer: &mut Buffer, area: Rect, app: &App) {
     put_right(buffer, area, &right, if app.paused { app.theme.alarm() } else { app.theme.plain() });
 }
 
-/// The keys with a hint, as many as there is place for.
+/// Draws as many key hints as fit.
 pub(super) fn hints(buffer: &mut Buffer, area: Rect, app: &App) {
     let mut rest = area;
     for binding in TABLE {
@@ -50,7 +50,7 @@ pub(super) fn hints(buffer: &mut Buffer, area: Rect, app: &App) {
     }
 }
 
-/// The last message, or else the selected process in one line; at the right the refresh rate.
+/// Draws the latest notice, or else a summary of the selected process, with the refresh rate on the right.
 pub(super) fn status(buffer: &mut Buffer, area: Rect, app: &App) {
     let rate = format!(" {} Hz ", app.rate_hz());
     let (text_area, rate_area) =
@@ -70,7 +70,7 @@ fn summary_of(view: &View) -> String {
     let states = [ProcessState::Home, ProcessState::Away, ProcessState::Moving, ProcessState::Frozen];
     for state in states {
         let count = view.processes.iter().filter(|process| process.state == state).count();
-        // The rare ones are worth their place only when there are any.
+        // Show the rare states only when their count is not zero.
         if count > 0 || matches!(state, ProcessState::Home | ProcessState::Away) {
             text.push_str(&format!("  {} {count}", state.word()));
         }

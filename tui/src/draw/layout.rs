@@ -1,25 +1,25 @@
-//! Where everything stands, by the size of the terminal alone.
+//! Computes the screen layout from the terminal size.
 
 use ratatui::layout::Rect;
 
 use crate::app::Pane;
 
-/// A place with its content.
+/// The content of one area of the screen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Part {
-    /// A pane that can have the keys.
+    /// A pane that can have the keyboard focus.
     Pane(Pane),
-    /// The flows in one line.
+    /// One-line summary of the flows.
     FlowLine,
     /// Graphs of the nodes' load.
     Load,
-    /// The moves under way.
+    /// Migrations in progress.
     Moves,
-    /// The selected process in full.
+    /// Details of the selected process.
     Details,
 }
 
-/// The division of the screen.
+/// The areas that the screen is divided into.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Layout {
     pub(super) header: Rect,
@@ -27,15 +27,15 @@ pub(super) struct Layout {
     /// The hint line; empty on small terminals.
     pub(super) hints: Rect,
     pub(super) status: Rect,
-    /// False where frames would cost too much of the place.
+    /// Whether panes have borders; false on terminals too small for them.
     pub(super) boxed: bool,
 }
 
-/// Lines of a pane besides its rows: two of the frame and the titles.
+/// Lines of a pane besides its data rows: two for the border and one for the column titles.
 const FRAME_LINES: u16 = 3;
 
-/// Divides `area`. The pane that has the keys is always there; `lower` is the one of flows and events to show
-/// where there is room for one; `zoomed` gives the focused pane everything.
+/// Divides `area` into parts. The focused pane is always visible. `lower` selects flows or events if only one of them
+/// fits; `zoomed` gives the focused pane all the space.
 pub(super) fn layout(area: Rect, focused: Pane, lower: Pane, zoomed: bool, nodes: u16) -> Layout {
     let boxed = area.width >= 60 && area.height >= 15;
     let (header, rest) = top(area, 1);
@@ -100,18 +100,18 @@ fn everything(body: Rect, nodes: u16) -> Vec<(Part, Rect)> {
     ]
 }
 
-/// The first `height` lines and the others.
+/// Splits `area` into its first `height` lines and the rest.
 pub(super) fn top(area: Rect, height: u16) -> (Rect, Rect) {
     let height = height.min(area.height);
     (Rect { height, ..area }, Rect { y: area.y + height, height: area.height - height, ..area })
 }
 
-/// All lines but the last `height`, and those.
+/// Splits `area` into the rest and its last `height` lines.
 pub(super) fn bottom(area: Rect, height: u16) -> (Rect, Rect) {
     top(area, area.height.saturating_sub(height))
 }
 
-/// The first `width` columns and the others.
+/// Splits `area` into its first `width` columns and the rest.
 pub(super) fn left(area: Rect, width: u16) -> (Rect, Rect) {
     let width = width.min(area.width);
     (Rect { width, ..area }, Rect { x: area.x + width, width: area.width - width, ..area })
@@ -135,7 +135,7 @@ mod tests {
         assert_eq!(parts(80, 14, p), [processes]);
         assert_eq!(parts(60, 15, p), [nodes, processes]);
         assert_eq!(parts(80, 24, p), [nodes, processes, Part::FlowLine, events]);
-        assert_eq!(parts(80, 16, Pane::Events), [events], "the focused pane is never hidden");
+        assert_eq!(parts(80, 16, Pane::Events), [events], "the focused pane must never be hidden");
         assert_eq!(parts(100, 30, p), [nodes, Part::Load, processes, events, flows]);
         assert_eq!(parts(160, 39, p), parts(100, 30, p));
         assert_eq!(

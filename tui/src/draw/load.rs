@@ -1,4 +1,4 @@
-//! The load of each node over the last minutes, a strip for each.
+//! Draws each node's CPU load over the last few minutes as a horizontal graph.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
@@ -8,15 +8,15 @@ use crate::draw::text::{age, eighths, put};
 use crate::draw::{Frame, nothing};
 use crate::model::Node;
 
-/// Columns for the node's name, with a blank on both sides.
+/// Width of the node name column, including a space on each side.
 const NAME_COLUMN: u16 = 11;
 
-/// Draws the pane.
+/// Draws the load pane.
 pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App) {
     let nodes = app.view.as_ref().map_or(&[][..], |view| &view.nodes);
     let longest = nodes.iter().map(|node| node.load_history.len()).max().unwrap_or(0);
     let width = usize::from(area.width.saturating_sub(NAME_COLUMN + 3)).max(1);
-    // A column stands for a whole number of seconds, as few as let the whole history in.
+    // Each column covers the smallest whole number of seconds that makes the entire history fit.
     let seconds_per_column = longest.div_ceil(width).max(1);
     let span = u64::try_from(seconds_per_column * width).unwrap_or(0) * 1_000;
     let title = format!("CPU load, last {}", age(span));
@@ -24,7 +24,7 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App) {
     let inner = frame.draw(buffer, area, app);
     let rows = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
     if rows == 0 {
-        nothing(buffer, inner, app, "no node is known");
+        nothing(buffer, inner, app, "no known nodes");
         return;
     }
     let height = (inner.height / rows).clamp(1, 4);
@@ -40,7 +40,7 @@ fn draw_strip(buffer: &mut Buffer, strip: Rect, node: &Node, width: usize, secon
     let columns = columns(&node.load_history, width, seconds);
     let graph = Rect { x: strip.x.saturating_add(NAME_COLUMN), ..strip }.intersection(strip);
     for (row, line) in graph.rows().enumerate() {
-        // How much of a full column lies below this row.
+        // Number of the graph's rows below this one.
         let below = f32::from(strip.height) - 1.0 - row as f32;
         let draw = |share: &Option<f32>| match share {
             Some(share) if share * f32::from(strip.height) > below || below == 0.0 => {
@@ -52,7 +52,7 @@ fn draw_strip(buffer: &mut Buffer, strip: Rect, node: &Node, width: usize, secon
     }
 }
 
-/// The mean of each column's seconds as a share of 1, the newest at the right.
+/// Returns each column's mean load as a fraction from 0 to 1, newest on the right.
 fn columns(history: &[f32], width: usize, seconds: usize) -> Vec<Option<f32>> {
     let newest_first = history.rchunks(seconds).take(width);
     let mean = |samples: &[f32]| samples.iter().sum::<f32>() / samples.len() as f32 / 100.0;

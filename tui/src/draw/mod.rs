@@ -1,4 +1,4 @@
-//! The picture of the present state: `frame` fills a buffer and changes nothing else.
+//! Renders the current state. `frame` fills a buffer and has no other effect.
 
 mod details;
 mod dialogs;
@@ -46,13 +46,13 @@ pub fn frame(app: &App, buffer: &mut Buffer) {
     }
 }
 
-/// A pane's frame, with its title above and a note below; returns the place inside.
+/// A pane's border, with a title at the top and a note at the bottom. `draw` returns the area inside it.
 struct Frame<'a> {
     title: &'a str,
     note: &'a str,
-    /// The pane has the keys.
+    /// Whether the pane has the keyboard focus.
     focused: bool,
-    /// Without a box the title takes one line.
+    /// Whether to draw a border; without one, the title takes one line.
     boxed: bool,
 }
 
@@ -80,9 +80,9 @@ impl Frame<'_> {
     }
 }
 
-/// One sentence where there are no rows.
+/// Draws a placeholder message in a pane that has no rows.
 fn nothing(buffer: &mut Buffer, area: Rect, app: &App, sentence: &str) {
-    let sentence = if app.view.is_some() { sentence } else { "waiting for the agent's first answer" };
+    let sentence = if app.view.is_some() { sentence } else { "waiting for the agent's first reply" };
     let indent = Rect { x: area.x.saturating_add(1), width: area.width.saturating_sub(1), ..area };
     for (line, text) in indent.rows().zip(text::wrapped(sentence, usize::from(indent.width))) {
         put(buffer, line, &text, app.theme.plain());

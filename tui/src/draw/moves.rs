@@ -1,4 +1,4 @@
-//! The moves under way, each with its progress.
+//! Draws the migrations in progress, each with a progress bar.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
@@ -8,15 +8,15 @@ use crate::draw::text::{age, bytes, bytes_rate, put, wrapped};
 use crate::draw::{Frame, nothing};
 use crate::model::{MoveInProgress, View};
 
-/// Columns of a progress bar.
+/// Width of a progress bar, in columns.
 const BAR: usize = 16;
 
-/// Draws the pane.
+/// Draws the migrations pane.
 pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App) {
     let frame = Frame { title: "Moves in progress", note: "", focused: false, boxed: true };
     let inner = frame.draw(buffer, area, app);
     let Some(view) = app.view.as_ref().filter(|view| !view.moves.is_empty()) else {
-        nothing(buffer, inner, app, "no move is under way; m moves the selected process");
+        nothing(buffer, inner, app, "no moves in progress; m moves the selected process");
         return;
     };
     let indent = Rect { x: inner.x + 1, width: inner.width.saturating_sub(1), ..inner };

@@ -1,4 +1,4 @@
-//! The nodes pane.
+//! Draws the nodes pane.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
@@ -9,23 +9,23 @@ use crate::draw::text::{age, bar, bytes, spark};
 use crate::draw::{Frame, nothing};
 use crate::model::{Node, NodeState, View};
 
-/// Columns of a bar, where there is plenty of room and where not.
+/// Width of a usage bar in a wide pane and in a narrow one.
 const BAR_WIDE: usize = 14;
 const BAR_NARROW: usize = 8;
 
-/// Samples in a row's graph.
+/// Number of samples in a row's sparkline.
 const SPARK: usize = 8;
 
-/// Above this share of 100 a bar is an alarm.
+/// Usage percentage from which a bar is drawn in the alarm style.
 const HIGH_PERCENT: f32 = 90.0;
 
-/// Draws the pane.
+/// Draws the nodes pane.
 pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
     let focused = app.pane == Pane::Nodes;
     let frame = Frame { title: "1 Nodes", note: "", focused, boxed };
     let inner = frame.draw(buffer, area, app);
     let Some(view) = app.view.as_ref().filter(|view| !view.nodes.is_empty()) else {
-        nothing(buffer, inner, app, "no node is known");
+        nothing(buffer, inner, app, "no known nodes");
         return;
     };
     let bar = if inner.width >= 88 { BAR_WIDE } else { BAR_NARROW };
@@ -45,7 +45,7 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
     table(buffer, inner, &columns, &rows, app.selected_node_index(), focused, app.theme);
 }
 
-/// The state with its sign: no state is told by its colour alone.
+/// Returns the node's state with a marker, so that no state is shown by colour alone.
 pub(super) fn state(node: &Node, view: &View) -> String {
     match node.state {
         NodeState::Ok => node.word().to_owned(),
@@ -57,7 +57,7 @@ pub(super) fn state(node: &Node, view: &View) -> String {
     }
 }
 
-/// The share of memory in use, 0 to 100.
+/// Returns the percentage of memory in use, 0 to 100.
 pub(super) fn memory_percent(node: &Node) -> Option<f32> {
     let total = node.mem_total_bytes.filter(|&total| total > 0)?;
     let percent = (u128::from(node.mem_used_bytes?) * 100 + u128::from(total) / 2) / u128::from(total);

@@ -1,4 +1,4 @@
-//! The processes pane.
+//! Draws the processes pane.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
@@ -26,7 +26,7 @@ const COLUMNS: &[Column] = &[
     Column::fixed("EPOCH", 5, 10).right(),
 ];
 
-/// Draws the pane.
+/// Draws the processes pane.
 pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
     let focused = app.pane == Pane::Processes;
     let processes = app.processes();
@@ -44,12 +44,12 @@ pub(super) fn pane(buffer: &mut Buffer, area: Rect, app: &App, boxed: bool) {
             let rows: Vec<Vec<Cell>> = processes.iter().map(|process| row(process, view, app)).collect();
             table(buffer, inner, COLUMNS, &rows, app.selected_process_index(), focused, app.theme);
         }
-        _ if all > 0 => nothing(buffer, inner, app, "no process meets the filter; Esc shows them all"),
+        _ if all > 0 => nothing(buffer, inner, app, "no process matches the filter; Esc shows them all"),
         _ => nothing(buffer, inner, app, "no processes yet: start one with  homing run -- COMMAND"),
     }
 }
 
-/// Where the body is, or with `>` where it goes.
+/// Returns the node where the body runs, or `>` and the target node during a migration.
 pub(super) fn place(process: &Process, view: &View) -> String {
     match moving_to(process, view) {
         Some((to, _)) => format!(">{to}"),
@@ -57,7 +57,7 @@ pub(super) fn place(process: &Process, view: &View) -> String {
     }
 }
 
-/// The state's word, with the share that is sent while it moves.
+/// Returns the process's state, with the percentage sent during a migration.
 pub(super) fn state(process: &Process, view: &View) -> String {
     match moving_to(process, view) {
         Some((_, Some(percent))) => format!("{} {percent}%", process.state.word()),
@@ -80,7 +80,7 @@ fn row(process: &Process, view: &View, app: &App) -> Vec<Cell> {
     let plain = app.theme.plain();
     let state_style = app.theme.process(process.state);
     let or_dash = |text: Option<String>| (text.unwrap_or_else(|| "-".to_owned()), plain);
-    // A process at home forwards nothing: a dash says so better than a zero.
+    // A process at home forwards no calls, so show a dash rather than a zero.
     let forwards = process.state != ProcessState::Home;
     vec![
         (process.pid.to_string(), plain),

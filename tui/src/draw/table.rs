@@ -1,4 +1,4 @@
-//! Tables whose less important columns go when the place is narrow.
+//! Tables that drop their less important columns when space is tight.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
@@ -7,16 +7,16 @@ use ratatui::style::Style;
 use crate::draw::text::{columns, harmless, put, put_right};
 use crate::theme::Theme;
 
-/// Columns between two columns.
+/// Spaces between two columns.
 const GAP: u16 = 1;
 
-/// The sign of the selected row and a blank.
+/// Width of the selection marker and the space after it.
 const MARKER: u16 = 2;
 
-/// A blank before the frame.
+/// Space between the last column and the border.
 const MARGIN: u16 = 1;
 
-/// Columns of this rank or a higher one are extra.
+/// Columns with at least this rank are optional: they are dropped before the flexible column shrinks.
 const EXTRA_RANK: u8 = 7;
 
 /// One column of a table.
@@ -24,49 +24,49 @@ pub(super) struct Column {
     title: &'static str,
     width: Width,
     right: bool,
-    /// Columns of the highest rank go first; rank 0 stays.
+    /// Drop order: the highest rank is dropped first, and rank 0 never.
     rank: u8,
 }
 
-/// How wide a column is.
+/// Sizing rule of a column.
 #[derive(Clone, Copy)]
 enum Width {
-    /// Always so.
+    /// Exactly this width.
     Fixed(u16),
-    /// As its longest cell needs, up to this.
+    /// The width of the longest cell, up to this maximum.
     UpTo(u16),
-    /// At least the first, and all that is left over; extra columns go before it gets less than the second.
+    /// All remaining space, with a minimum and a preferred width. Optional columns are dropped to reach the latter.
     Rest(u16, u16),
 }
 
-/// One cell: its text and what distinguishes it.
+/// The text and style of one cell.
 pub(super) type Cell = (String, Style);
 
 impl Column {
-    /// Always `width` columns wide.
+    /// Creates a column that is always `width` wide.
     pub(super) const fn fixed(title: &'static str, width: u16, rank: u8) -> Column {
         Column { title, width: Width::Fixed(width), right: false, rank }
     }
 
-    /// As wide as its longest cell, up to `most` columns.
+    /// Creates a column as wide as its longest cell, up to `max_width`.
     pub(super) const fn up_to(title: &'static str, most: u16, rank: u8) -> Column {
         Column { title, width: Width::UpTo(most), right: false, rank }
     }
 
-    /// All that is left over, at least `least` columns, and `wanted` as long as there are extra columns to drop
-    /// for that; it always stays.
+    /// Creates a column that takes all remaining space and is never dropped. It is at least `min_width` wide, and
+    /// optional columns are dropped to give it `preferred`.
     pub(super) const fn rest(title: &'static str, least: u16, wanted: u16) -> Column {
         Column { title, width: Width::Rest(least, wanted), right: false, rank: 0 }
     }
 
-    /// With its cells to the right, as figures are.
+    /// Right-aligns the column's cells, as suits numbers.
     pub(super) const fn right(mut self) -> Column {
         self.right = true;
         self
     }
 }
 
-/// Draws the titles and as many rows as there is place for, with the selected one always among them.
+/// Draws the column titles and as many rows as fit, always including the selected row.
 pub(super) fn table(
     buffer: &mut Buffer,
     area: Rect,
@@ -92,7 +92,7 @@ pub(super) fn table(
     }
 }
 
-/// The first row to show so that the selected one stands in the middle, where the ends of the list allow it.
+/// Returns the first row to show so that the selected row is centred, as far as the ends of the list allow.
 pub(super) fn first_row(rows: usize, height: usize, selected: usize) -> usize {
     selected.saturating_sub(height / 2).min(rows.saturating_sub(height))
 }
@@ -113,7 +113,7 @@ fn draw_row(buffer: &mut Buffer, line: Rect, columns: &[Column], widths: &[u16],
     }
 }
 
-/// The width of each column, 0 for one that is not shown.
+/// Returns the width of each column, 0 for a hidden one.
 fn widths(table: &[Column], rows: &[Vec<Cell>], available: u16) -> Vec<u16> {
     let mut widths: Vec<u16> = (0..table.len()).map(|index| wanted(table, rows, index)).collect();
     drop_columns(table, &mut widths, available, EXTRA_RANK);
@@ -127,7 +127,7 @@ fn widths(table: &[Column], rows: &[Vec<Cell>], available: u16) -> Vec<u16> {
     widths
 }
 
-/// Drops the columns of this rank and above, the highest one first, until the others fit.
+/// Drops columns of at least `from_rank`, highest rank first, until the rest fit.
 fn drop_columns(table: &[Column], widths: &mut [u16], available: u16, from_rank: u8) {
     while total(widths) > available {
         let shown = (0..table.len()).filter(|&index| widths[index] > 0 && table[index].rank >= from_rank);
@@ -182,7 +182,7 @@ mod tests {
             (16, [5, 10, 0, 0, 0]),
             (3, [5, 6, 0, 0, 0]),
         ] {
-            assert_eq!(widths(COLUMNS, &rows(), available), expected, "in {available}");
+            assert_eq!(widths(COLUMNS, &rows(), available), expected, "with {available} columns available");
         }
     }
 
@@ -192,8 +192,8 @@ mod tests {
             for height in 1..12 {
                 for selected in 0..rows {
                     let first = first_row(rows, height, selected);
-                    assert!((first..first + height).contains(&selected), "{selected} of {rows} in {height}");
-                    assert!(first == 0 || first + height <= rows, "no empty lines while rows are hidden");
+                    assert!((first..first + height).contains(&selected), "selected row {selected} of {rows} is not visible at height {height}");
+                    assert!(first == 0 || first + height <= rows, "there must be no empty lines while rows are hidden");
                 }
             }
         }

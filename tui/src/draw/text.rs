@@ -1,14 +1,14 @@
-//! The only way text gets into the picture: clipped to its place and made harmless; and how figures are written.
+//! Text output and number formatting. All text that is drawn goes through here, to be clipped and escaped.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 use ratatui::text::Span;
 
-/// Characters of one text that are looked at; no line of a terminal shows more.
+/// Maximum number of characters of a text that are processed; no terminal line shows more.
 const TEXT_CHARACTERS_MAX: usize = 1_000;
 
-/// Writes text into the first row of `area`, with `…` where it does not fit, and returns the place to its right.
+/// Writes text into the first row of `area`, truncated with `…` if necessary, and returns the area to its right.
 pub(super) fn put(buffer: &mut Buffer, area: Rect, text: &str, style: Style) -> Rect {
     let row = area.intersection(buffer.area);
     if row.is_empty() {
@@ -24,13 +24,13 @@ pub(super) fn put(buffer: &mut Buffer, area: Rect, text: &str, style: Style) -> 
     Rect { x: end, width: row.right().saturating_sub(end), height: row.height, y: row.y }
 }
 
-/// Writes text to the right end of the first row of `area`.
+/// Writes text right-aligned into the first row of `area`.
 pub(super) fn put_right(buffer: &mut Buffer, area: Rect, text: &str, style: Style) {
     let used = u16::try_from(columns(&harmless(text))).unwrap_or(u16::MAX).min(area.width);
     put(buffer, Rect { x: area.right() - used, width: used, ..area }, text, style);
 }
 
-/// The columns that a text takes on a terminal.
+/// Returns the display width of a text, in terminal columns.
 pub(super) fn columns(text: &str) -> usize {
     Span::raw(text).width()
 }
@@ -41,8 +41,8 @@ pub(super) fn harmless(text: &str) -> String {
     crate::escape::line(&text[..end])
 }
 
-/// The text in lines of at most `width` columns, broken at blanks; a longer word has a line of its own. Blanks at
-/// the start of a paragraph indent its first line.
+/// Wraps text at spaces into lines of at most `width` columns; a longer word gets its own line. Leading spaces of a
+/// paragraph indent its first line.
 pub(super) fn wrapped(text: &str, width: usize) -> Vec<String> {
     let mut lines = Vec::new();
     for paragraph in text.lines() {
@@ -62,22 +62,22 @@ pub(super) fn wrapped(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// An amount of memory or traffic in at most four characters: `812`, `1.2K`, `690M`, `2.1G`.
+/// Formats a byte count in at most four characters: `812`, `1.2K`, `690M`, `2.1G`.
 pub(super) fn bytes(amount: u64) -> String {
     scaled(amount as f64, 1024.0, &["", "K", "M", "G", "T", "P", "E"])
 }
 
-/// A rate in at most four characters: `18`, `2.1k`, `91k`.
+/// Formats a rate in at most four characters: `18`, `2.1k`, `91k`.
 pub(super) fn count(amount: f32) -> String {
     scaled(f64::from(amount), 1000.0, &["", "k", "M", "G", "T"])
 }
 
-/// Bytes per second, as [`bytes`].
+/// Formats bytes per second like [`format_bytes`].
 pub(super) fn bytes_rate(amount: f32) -> String {
     scaled(f64::from(amount), 1024.0, &["", "K", "M", "G", "T"])
 }
 
-/// A pause in microseconds: `850us`, `11ms`, `1.2s`.
+/// Formats a pause given in microseconds: `850us`, `11ms`, `1.2s`.
 pub(super) fn pause(microseconds: u64) -> String {
     match microseconds {
         0..1_000 => format!("{microseconds}us"),
@@ -87,7 +87,7 @@ pub(super) fn pause(microseconds: u64) -> String {
     }
 }
 
-/// A span of time in milliseconds: `41s`, `2m03s`, `3h12m`.
+/// Formats a duration given in milliseconds: `41s`, `2m03s`, `3h12m`.
 pub(super) fn age(milliseconds: u64) -> String {
     let seconds = milliseconds / 1_000;
     match seconds {
@@ -98,27 +98,27 @@ pub(super) fn age(milliseconds: u64) -> String {
     }
 }
 
-/// The time of day, `HH:MM:SS`, at this many seconds east of UTC.
+/// Formats the time of day as `HH:MM:SS`, `utc_offset_s` seconds east of UTC.
 pub(super) fn clock(unix_ms: u64, utc_offset_s: i32) -> String {
     let second_of_day =
         (i64::try_from(unix_ms / 1_000).unwrap_or(0) + i64::from(utc_offset_s)).rem_euclid(86_400);
     format!("{:02}:{:02}:{:02}", second_of_day / 3_600, second_of_day / 60 % 60, second_of_day % 60)
 }
 
-/// A share of 100 as a bar of `width` columns.
+/// Renders a percentage as a bar that is `width` columns wide.
 pub(super) fn bar(percent: f32, width: usize) -> String {
     let full = (percent.clamp(0.0, 100.0) / 100.0 * width as f32).round();
     (0..width).map(|column| if (column as f32) < full { '█' } else { '░' }).collect()
 }
 
-/// Shares of 100 as one row of columns, the newest at the right.
+/// Renders percentages as a sparkline, newest on the right.
 pub(super) fn spark(samples: &[f32], width: usize) -> String {
     let shown = &samples[samples.len().saturating_sub(width)..];
     let blank = std::iter::repeat_n(' ', width - shown.len());
     blank.chain(shown.iter().map(|&sample| eighths(sample / 100.0))).collect()
 }
 
-/// A column filled to this share of its height; the lowest is never empty, so that zero is visible as a sample.
+/// Returns the block character for a fill fraction from 0 to 1. It is never blank, so that a sample of zero is visible.
 pub(super) fn eighths(share: f32) -> char {
     const LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let limits = [0.125, 0.25, 0.375, 0.5, 0.625, 0.75, 0.875];
@@ -128,7 +128,7 @@ pub(super) fn eighths(share: f32) -> char {
 fn scaled(amount: f64, step: f64, units: &[&str]) -> String {
     let mut value = if amount.is_finite() { amount.max(0.0) } else { 0.0 };
     let mut unit = 0;
-    // What would be written as 1000 takes the next unit: four characters are all there is.
+    // A value that would round to 1000 takes the next unit, to stay within four characters.
     while value >= 999.5 && unit + 1 < units.len() {
         value /= step;
         unit += 1;

@@ -1,4 +1,4 @@
-//! Which program talks to which.
+//! View types for connections between programs.
 
 use std::fmt;
 
@@ -7,44 +7,45 @@ use serde::{Deserialize, Serialize};
 /// All connections of one kind between two programs.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Conversation {
-    /// The writer of a pipe, the client of a port; otherwise either.
+    /// The writer of a pipe or the client of a port; for other connections, either end.
     pub from: Talker,
-    /// The other one.
+    /// The other end.
     pub to: Talker,
-    /// `pipe`, `unix`, `tcp`, the name of a port, or `calls` from a body to its deputy.
+    /// Kind of connection: `pipe`, `unix`, `tcp`, the name of a port, or `calls` from a body to its deputy.
     pub by: String,
-    /// The number of pipes or connections that are summed up here.
+    /// Number of pipes or connections aggregated in this entry.
     pub connections: u32,
-    /// Whether the bytes go between nodes: also those of two programs at one guest go through their homes, but by a direct way.
+    /// Whether the traffic crosses nodes. Traffic between two programs on the same guest also does, via their homes,
+    /// unless it uses a direct channel.
     pub crosses_nodes: bool,
-    /// Whether they go past the homes.
+    /// Whether the traffic uses a direct channel that bypasses the homes.
     pub is_direct: bool,
-    /// In both directions; the kernel counts none for pipes and Unix sockets.
+    /// Bytes per second in both directions; the kernel has no counters for pipes and Unix sockets.
     pub bytes_per_s: Option<f32>,
 }
 
 impl Conversation {
-    /// As tables show what it goes by.
+    /// Returns the kind of connection as shown in tables.
     #[must_use]
     pub fn means(&self) -> String {
         if self.is_direct { format!("{}, direct", self.by) } else { self.by.clone() }
     }
 }
 
-/// One of the two.
+/// The process at one end of a [`Conversation`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Talker {
-    /// Its home.
+    /// Home node of the process.
     pub home: String,
-    /// Its number there.
+    /// PID on the home node.
     pub pid: u32,
-    /// Its name.
+    /// Command name.
     pub command: String,
-    /// Where it computes.
+    /// The node where the process runs.
     pub at: String,
 }
 
-/// As `sort alpha/812@bravo`.
+/// Formats the process like `sort alpha/812@bravo`.
 impl fmt::Display for Talker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}/{}", self.command, self.home, self.pid)?;

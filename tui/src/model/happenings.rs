@@ -1,58 +1,58 @@
-//! What has happened, and the moves that are under way.
+//! View types for logged events and migrations in progress.
 
 use serde::{Deserialize, Serialize};
 
 use super::ProcessRef;
 
-/// Something that happened, in one sentence.
+/// An entry in the event log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedEvent {
-    /// When, in milliseconds since 1970-01-01 UTC.
+    /// Time of the event, in milliseconds since 1970-01-01 UTC.
     pub at_unix_ms: u64,
-    /// How much it matters.
+    /// Severity.
     pub level: EventLevel,
-    /// The process it is about, if one.
+    /// The process that the event concerns, if any.
     pub process: Option<ProcessRef>,
-    /// The node it is about, if one.
+    /// The node that the event concerns, if any.
     pub node: Option<String>,
-    /// The whole sentence: what it is about, and its reason.
+    /// The complete message, including its subject and the reason.
     pub text: String,
 }
 
-/// How much an event matters.
+/// Severity of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EventLevel {
-    /// As wanted.
+    /// Normal operation.
     Info,
-    /// Somebody may want to act.
+    /// A condition that may need attention.
     Warning,
     /// Something was lost or refused.
     Error,
 }
 
-/// A move under way.
+/// A migration in progress.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MoveInProgress {
-    /// What moves.
+    /// The migrating process.
     pub process: ProcessRef,
-    /// Where the body still is.
+    /// The source node, where the body still runs.
     pub from: String,
-    /// Where it goes.
+    /// The target node.
     pub to: String,
     /// Pre-copy round, from 1; 0 before the first.
     pub round: u32,
     /// Bytes sent so far.
     pub bytes_sent: u64,
-    /// Bytes to send in all, by the present estimate; `None` when not known.
+    /// Current estimate of the total bytes to send; `None` if unknown.
     pub bytes_total: Option<u64>,
-    /// When it began, in milliseconds since 1970-01-01 UTC.
+    /// Start time, in milliseconds since 1970-01-01 UTC.
     pub started_unix_ms: u64,
 }
 
 impl MoveInProgress {
-    /// The share that is sent, 0 to 100; `None` when the total is not known. Never more than 99: the commit,
-    /// not the last byte, ends a move.
+    /// Returns the percentage sent, or `None` if the total is unknown. It is capped at 99, because a migration
+    /// completes with the commit, not with the last byte.
     #[must_use]
     pub fn percent(&self) -> Option<u8> {
         let total = self.bytes_total.filter(|&total| total > 0)?;

@@ -1,20 +1,20 @@
-//! A process's place in its run.
+//! View type for the position of a process in its run's process tree.
 
 use serde::{Deserialize, Serialize};
 
 use super::ProcessRef;
 
-/// Where a process comes from, and what keeps it at home.
+/// The parent and job of a process, and what prevents its migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     /// The process that is described.
     pub process: ProcessRef,
-    /// The PID of its parent at home, if that is managed too.
+    /// PID of the parent at home, if the parent is managed too.
     pub parent: Option<u32>,
-    /// The job or task that it belongs to, such as `71` or `71_3`.
+    /// The job or task that the process belongs to, such as `71` or `71_3`.
     pub job: Option<String>,
-    /// Why it cannot migrate, if that is known.
+    /// Why the process cannot migrate, if known.
     pub hold: Option<String>,
-    /// Whether it is pinned, or was moved by hand, and so does not migrate by load.
+    /// Whether the process is pinned or was moved manually, so that load balancing leaves it alone.
     pub pinned: bool,
 }

@@ -1,5 +1,5 @@
-//! A view in which everything happens, and how to look at what is made of it.
-#![allow(dead_code, reason = "each test file uses its part of this")]
+//! A sample view that covers every state, and helpers to render it.
+#![allow(dead_code, reason = "each test file uses only some of these helpers")]
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
@@ -15,7 +15,7 @@ pub(crate) const NOW_MS: u64 = 1_772_366_671_000;
 const GIB: u64 = 1 << 30;
 const MIB: u64 = 1 << 20;
 
-/// A cluster of four in which everything happens that there is a word for.
+/// Returns a view of four nodes with examples of most node states and of every process state and event level.
 pub(crate) fn busy() -> View {
     View {
         cluster: "lab-7".into(),
@@ -116,21 +116,21 @@ pub(crate) fn busy() -> View {
     }
 }
 
-/// An application that was sent this view.
+/// Returns a dashboard that has received `view`.
 pub(crate) fn showing(view: View) -> App {
     let mut app = App::new(Theme::Default, 0);
     update(&mut app, Event::View(view));
     app
 }
 
-/// The picture of this size.
+/// Renders the dashboard at the given size.
 pub(crate) fn picture(app: &App, width: u16, height: u16) -> Buffer {
     let mut buffer = Buffer::empty(Rect::new(0, 0, width, height));
     draw::frame(app, &mut buffer);
     buffer
 }
 
-/// The picture's text, without its colours.
+/// Returns the text of a rendered buffer, without styles.
 pub(crate) fn text(buffer: &Buffer) -> String {
     let mut lines = String::new();
     for row in buffer.content().chunks(usize::from(buffer.area.width)) {

@@ -1,4 +1,4 @@
-//! A gRPC server that knows nothing of homing: `cargo run -- "$(homing port dir)/divider"`.
+//! A gRPC server with no homing-specific code: `cargo run -- "$(homing port dir)/divider"`.
 
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -20,7 +20,7 @@ impl divider_server::Divider for Service {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let path = std::env::args().nth(1).ok_or("name the path of the port")?;
+    let path = std::env::args().nth(1).ok_or("missing argument: the path of the port")?;
     let clients = UnixListenerStream::new(UnixListener::bind(path)?);
     Ok(Server::builder().serve_with_incoming(divider_server::DividerServer::new(Service), clients).await?)
 }

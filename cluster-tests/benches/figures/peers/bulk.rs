@@ -1,5 +1,5 @@
-//! Bytes from one node to another over TCP, plain and with TLS 1.3 by rustls. Neither end does anything with them:
-//! they come from one buffer and go to another one.
+//! Baseline for bulk transfer between two nodes: plain TCP, and TLS 1.3 with rustls. Neither end processes the data;
+//! each reuses a single buffer.
 
 use std::fmt::Write as _;
 use std::io::{self, Read, Write};
@@ -15,7 +15,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, Server
 use super::PEER;
 use crate::ground::{Bench, PATIENCE, Result};
 
-/// How the bytes go.
+/// The transport of a bulk transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Carrier {
     Tcp,
@@ -27,7 +27,7 @@ impl Carrier {
         match name {
             "tcp" => Ok(Carrier::Tcp),
             "tls" => Ok(Carrier::Tls),
-            _ => Err(format!("no such carrier: {name}").into()),
+            _ => Err(format!("unknown transport: {name}").into()),
         }
     }
 
@@ -39,7 +39,7 @@ impl Carrier {
     }
 }
 
-/// Megabytes per second from `n1` to `n2`, until the last byte is there, with two new processes.
+/// Measures the throughput from `n1` to `n2` in MB/s between two new processes, until the last byte has arrived.
 pub(crate) fn bulk(bench: &Bench, carrier: Carrier, bytes: u64) -> Result<f64> {
     let (from, to) = (bench.lab.node(1), bench.lab.node(2));
     let sink = peer(to, &["sink", carrier.name(), &to.address().to_string()])?;
@@ -50,7 +50,7 @@ pub(crate) fn bulk(bench: &Bench, carrier: Carrier, bytes: u64) -> Result<f64> {
             output.ends_with(b"\n")
         })?;
         let said = said.into_inner();
-        let (addr, certificate) = said.trim().split_once(' ').ok_or("where does it listen?")?;
+        let (addr, certificate) = said.trim().split_once(' ').ok_or("the sink did not print its address and certificate")?;
         (addr.to_owned(), certificate.to_owned())
     };
     let source = peer(from, &["source", carrier.name(), &addr, &bytes.to_string(), &certificate])?;
@@ -65,7 +65,7 @@ fn peer(node: &LabNode, args: &[&str]) -> Result<cluster_tests::lab::Running> {
     Ok(node.exec(&program)?)
 }
 
-/// Says where it listens and its certificate, reads one connection to its end, and answers with one byte.
+/// Prints its address and certificate, receives one transfer, and acknowledges it with one byte.
 pub(super) fn sink(carrier: Carrier, ip: IpAddr) -> Result<()> {
     let key = rcgen::generate_simple_self_signed([NAME.to_owned()])?;
     let certificate = key.cert.der().clone();
@@ -89,7 +89,7 @@ pub(super) fn sink(carrier: Carrier, ip: IpAddr) -> Result<()> {
     }
 }
 
-/// Sends so many bytes, waits for the answer, and says the seconds that this took.
+/// Sends `bytes` bytes, waits for the acknowledgement, and prints the elapsed seconds.
 pub(super) fn source(carrier: Carrier, addr: SocketAddr, bytes: u64, certificate: &str) -> Result<()> {
     let stream = TcpStream::connect(addr)?;
     let seconds = match carrier {
@@ -114,7 +114,7 @@ pub(super) fn source(carrier: Carrier, addr: SocketAddr, bytes: u64, certificate
 
 pub(super) fn pour(mut stream: impl Read + Write, bytes: u64) -> Result<f64> {
     let buffer = vec![0x5a; BUFFER_BYTES];
-    // The handshake is not counted.
+    // Exclude the handshake from the measurement.
     stream.write_all(&bytes.to_le_bytes())?;
     stream.read_exact(&mut [0])?;
     let began = Instant::now();
@@ -147,7 +147,7 @@ pub(super) fn swallow(mut stream: impl Read + Write) -> Result<()> {
     Ok(())
 }
 
-/// The suite that homing uses, so that ciphers are not compared.
+/// Returns a provider with only homing's cipher suite, so that the choice of cipher does not affect the comparison.
 pub(super) fn provider() -> rustls::crypto::CryptoProvider {
     let cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
     rustls::crypto::CryptoProvider { cipher_suites, ..ring::default_provider() }

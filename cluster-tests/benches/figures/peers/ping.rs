@@ -1,4 +1,4 @@
-//! A message there and back between two processes over TCP on the loopback, on tokio.
+//! Baseline for latency: TCP round trips between two tokio processes on loopback.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -10,17 +10,17 @@ use super::Local;
 use crate::calls::Timed;
 use crate::ground::Result;
 
-/// So many round trips between two new processes.
+/// Measures `count` round trips between two new processes.
 pub(crate) fn ping_pong(count: u32) -> Result<Timed> {
     let mut echo = Local::start(&["echo"])?;
     let addr = echo.line()?;
     let answer = Local::start(&["ping", &addr, &count.to_string()])?.line()?;
     let numbers: Vec<f64> = answer.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-    let [mean_us, p50_us, p99_us] = numbers[..] else { return Err(format!("it said {answer}").into()) };
+    let [mean_us, p50_us, p99_us] = numbers[..] else { return Err(format!("unexpected output from the ping process: {answer}").into()) };
     Ok(Timed { mean_us, p50_us, p99_us })
 }
 
-/// Says where it listens, and answers one connection.
+/// Prints its address and echoes the messages of one connection.
 pub(super) fn echo() -> Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -35,7 +35,7 @@ pub(super) fn echo() -> Result<()> {
     })
 }
 
-/// Says what the round trips took: mean, median and 99th percentile.
+/// Prints the mean, median and 99th percentile of the round-trip times.
 pub(super) fn ping(addr: SocketAddr, count: u32) -> Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut stream = TcpStream::connect(addr).await?;
@@ -56,5 +56,5 @@ pub(super) fn ping(addr: SocketAddr, count: u32) -> Result<()> {
     })
 }
 
-/// About what a call without buffers is.
+/// Roughly the size of a forwarded call without buffers.
 const MESSAGE_BYTES: usize = 64;

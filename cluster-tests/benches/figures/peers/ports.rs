@@ -1,4 +1,5 @@
-//! Requests and replies over a seqpacket socket and over NATS with TLS, and bytes over a Unix stream.
+//! Peers for the ports benchmark: request-reply over a seqpacket socket and over NATS with TLS, and bulk data over a
+//! Unix stream.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -14,7 +15,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use super::bulk::{NAME, pour, provider, swallow};
 use crate::ground::Result;
 
-/// Servers serve for good; clients print one figure.
+/// Runs the selected peer. Servers run forever; clients print one measurement.
 pub(super) fn play(args: &[&str]) -> Result<()> {
     match *args {
         ["answer", path] => serve(path, |mut client| {
@@ -59,7 +60,7 @@ pub(super) fn play(args: &[&str]) -> Result<()> {
             let mut nats = Nats::subscribe(addr, "replies")?;
             time(|| nats.publish("requests replies").and_then(|()| nats.next("MSG")))
         }
-        _ => Err(format!("no such peer: {args:?}").into()),
+        _ => Err(format!("unknown peer: {args:?}").into()),
     }
 }
 
@@ -70,7 +71,7 @@ fn serve(path: &str, talk: impl Fn(UnixStream) -> Result<()>) -> Result<()> {
     }
 }
 
-/// Prints the median in microseconds.
+/// Times many round trips and prints the median in microseconds.
 fn time(mut round_trip: impl FnMut() -> Result<()>) -> Result<()> {
     let timed = |_| {
         let began = Instant::now();
@@ -82,14 +83,14 @@ fn time(mut round_trip: impl FnMut() -> Result<()>) -> Result<()> {
     Ok(())
 }
 
-/// As little of a client as the protocol allows, so that the server is measured.
+/// A minimal NATS client, so that the measurement reflects the server.
 struct Nats(BufReader<StreamOwned<ClientConnection, TcpStream>>);
 
 impl Nats {
     fn subscribe(addr: &str, subject: &str) -> Result<Nats> {
         let (stream, mut roots) = (TcpStream::connect(addr)?, RootCertStore::empty());
         stream.set_nodelay(true)?;
-        // The server introduces itself in the clear.
+        // The server sends its greeting before TLS starts.
         BufReader::new(&stream).read_line(&mut String::new())?;
         roots.add(CertificateDer::from_pem_file(CERTIFICATE)?)?;
         let config = ClientConfig::builder_with_provider(Arc::new(provider()))
@@ -106,10 +107,10 @@ impl Nats {
         Ok(self.0.get_mut().write_all(&[head.as_bytes(), &MESSAGE, b"\r\n"].concat())?)
     }
 
-    /// Skips lines, bodies among them, up to one that begins so.
+    /// Skips lines, including message bodies, until one starts with `prefix`.
     fn next(&mut self, word: &str) -> Result<()> {
         loop {
-            match (&mut self.0).lines().next().ok_or("the server has closed")?? {
+            match (&mut self.0).lines().next().ok_or("the NATS server closed the connection")?? {
                 line if line.starts_with(word) => return Ok(()),
                 line if line == "PING" => self.0.get_mut().write_all(b"PONG\r\n")?,
                 _ => {}

@@ -1,4 +1,4 @@
-//! A cluster of containers that balances by load, and commands that are timed at its first node.
+//! A load-balancing cluster of containers, and timed commands on its first node.
 
 use std::time::Duration;
 
@@ -7,15 +7,15 @@ use serde_json::Value;
 
 use crate::ground::{PATIENCE, Result};
 
-/// How a command is started.
+/// Whether a command is started natively or under homing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Start {
     Native,
-    /// With `homing run`.
+    /// Started with `homing run`.
     Managed,
 }
 
-/// [`NODES`] equal containers with their agents.
+/// A cluster of [`NODES`] identical containers with their agents.
 pub(super) struct Containers {
     lab: Lab,
 }
@@ -57,19 +57,19 @@ impl Containers {
         let finished = running.finish(RUN_MAX)?;
         if finished.code != 0 {
             let errors = String::from_utf8_lossy(&finished.errors);
-            return Err(format!("{command} ended with {}: {errors}", finished.code).into());
+            return Err(format!("{command} exited with {}: {errors}", finished.code).into());
         }
         Ok(unix_ms(finished.text().lines().nth(1))? - started_unix_ms)
     }
 
-    /// The events that the first node knows. The command that asks for them runs outside the quota.
+    /// Returns the first node's event log. The query runs outside the CPU quota.
     pub(super) fn events(&self) -> Result<Vec<Value>> {
         let output = self.lab.node(1).homing(&["events", "--json"])?.output;
         let events = serde_json::Deserializer::from_slice(&output).into_iter::<Value>();
         Ok(events.collect::<serde_json::Result<Vec<Value>>>()?)
     }
 
-    /// The first node's agent, as this process numbers it.
+    /// Returns the host PID of the first node's agent.
     pub(super) fn agent_pid(&self) -> Result<u32> {
         Ok(self.lab.node(1).agent_pid().ok_or("the first node has no agent")?)
     }
@@ -81,5 +81,5 @@ fn unix_ms(line: Option<&str>) -> Result<f64> {
 
 pub(super) const NODES: u8 = 4;
 
-/// Long enough for the longest workload even if none of its workers migrates.
+/// Timeout of a command, long enough for the longest workload even if none of its workers migrates.
 const RUN_MAX: Duration = Duration::from_secs(900);

@@ -1,4 +1,4 @@
-//! What jobs get done at a node between two events.
+//! Accounts for the progress that the jobs on a node make between two events.
 
 use policy::balance::Peer;
 
@@ -24,7 +24,7 @@ impl<'a> World<'a> {
         self.reschedule(node);
     }
 
-    /// A job has come or gone: it and its peer know where the other one is.
+    /// Updates the peer locations and slowdowns of a job and its peer after the job arrives or finishes.
     pub(super) fn meet(&mut self, job: usize) {
         let runs = |stage| matches!(stage, Stage::Running | Stage::Copying(_) | Stage::Frozen(_));
         if let Some((peer, messages_per_cpu_s)) = self.workload.jobs[job].peer {
@@ -47,7 +47,7 @@ impl<'a> World<'a> {
         self.ties(job).slowdown_at(node_number(self.jobs[job].node), &self.distance)
     }
 
-    /// Gives the jobs of a node what they got since the last time.
+    /// Credits the jobs on a node with the CPU time that they received since the last call.
     pub(in crate::farm) fn account(&mut self, node: usize) {
         let machine = &mut self.machines[node];
         let elapsed_s = self.now_s - machine.accounted_s;

@@ -1,4 +1,4 @@
-//! A program that runs at a node, or has ended.
+//! Handles for running and finished programs on a lab node.
 
 use std::io::Write;
 use std::process::{Child, ChildStdin};
@@ -9,11 +9,11 @@ use super::super::stream::Stream;
 use super::super::{LabError, Ticks, process};
 use super::{run_error, shell_code};
 
-/// A program that was started at a node.
+/// A program that was started on a node.
 #[derive(Debug)]
 pub struct Running {
     pub(super) program: String,
-    /// `nsenter` or `docker exec`, which ends as the program does.
+    /// The `nsenter` or `docker exec` process, which exits with the program's status.
     pub(super) child: Child,
     pub(super) stdin: Option<ChildStdin>,
     pub(super) output: Stream,
@@ -23,37 +23,37 @@ pub struct Running {
 }
 
 impl Running {
-    /// Its pid at the node.
+    /// Returns the program's PID on the node.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// Its pid as this process sees it; 0 if it ended before it could be looked up, or runs in a machine.
+    /// Returns the program's PID on the host; 0 if it exited before the lookup or runs in an emulated machine.
     #[must_use]
     pub fn outer_pid(&self) -> u32 {
         self.outer_pid
     }
 
-    /// The program itself, as [`Running::child`] gives its children.
+    /// Returns the program's main process, in the form in which [`RunningProgram::child`] returns its children.
     #[must_use]
     pub fn whole(&self) -> Part {
         Part { pid: self.pid, outer_pid: self.outer_pid }
     }
 
-    /// Its standard input; dropping it closes the pipe.
+    /// Takes the program's standard input; dropping it closes the pipe.
     pub fn stdin(&mut self) -> Option<ChildStdin> {
         self.stdin.take()
     }
 
-    /// Feeds `input` to it from a thread, spread evenly over `time`, then closes its standard input.
+    /// Writes `input` to the program from a thread, spread evenly over `time`, then closes its standard input.
     pub fn feed(&mut self, input: Vec<u8>, time: Duration) {
         if let Some(mut stdin) = self.stdin.take() {
             let portions = u32::try_from(time.as_millis() / FEED_INTERVAL.as_millis()).unwrap_or(u32::MAX);
             let portion_bytes = input.len().div_ceil(portions.max(1) as usize).max(1);
             thread::spawn(move || {
                 for portion in input.chunks(portion_bytes) {
-                    // A program may end without having read all; its output tells whether that was right.
+                    // A program may exit without reading everything; its output shows whether that was correct.
                     if stdin.write_all(portion).is_err() {
                         return;
                     }
@@ -63,61 +63,61 @@ impl Running {
         }
     }
 
-    /// Its child that runs a program of this name, as soon as there is one.
+    /// Waits until the program has a child that runs `program`, and returns that child.
     ///
     /// # Errors
-    /// [`LabError::Late`] when there is none in time.
+    /// Returns [`LabError::Late`] if no such child appears in time.
     pub fn child(&self, program: &str, patience: Duration) -> Result<Part, LabError> {
-        self.whole().child(program, patience).ok_or_else(|| self.late("started that child", patience))
+        self.whole().child(program, patience).ok_or_else(|| self.late("started the expected child", patience))
     }
 
-    /// What it has written so far.
+    /// Returns the program's standard output so far.
     #[must_use]
     pub fn output_so_far(&self) -> Vec<u8> {
         self.output.so_far()
     }
 
-    /// Waits until its output so far satisfies `condition`.
+    /// Waits until the program's output so far satisfies `condition`.
     ///
     /// # Errors
-    /// [`LabError::Late`].
+    /// Returns [`LabError::Late`] on timeout.
     pub fn wait_for_output(
         &self,
         patience: Duration,
         condition: impl Fn(&[u8]) -> bool,
     ) -> Result<(), LabError> {
         let satisfied = self.output.wait(patience, condition);
-        satisfied.then_some(()).ok_or_else(|| self.late("written what was expected", patience))
+        satisfied.then_some(()).ok_or_else(|| self.late("written the expected output", patience))
     }
 
-    /// Its standard output so far.
+    /// Returns the program's standard output so far.
     #[must_use]
     pub fn output(&self) -> Vec<u8> {
         self.output.so_far()
     }
 
-    /// True when it has ended.
+    /// Returns whether the program has exited.
     ///
     /// # Errors
-    /// [`LabError::Run`].
+    /// Returns [`LabError::Run`] if the program's status cannot be queried.
     pub fn has_ended(&mut self) -> Result<bool, LabError> {
         let status = self.child.try_wait();
         status.map(|status| status.is_some()).map_err(|source| run_error(&self.program, source))
     }
 
-    /// Waits for its end.
+    /// Closes the program's standard input and waits for it to exit.
     ///
     /// # Errors
-    /// [`LabError::Late`] after `patience`; the program is killed then.
+    /// Returns [`LabError::Late`] after `timeout`, and kills the program.
     pub fn finish(mut self, patience: Duration) -> Result<Finished, LabError> {
         drop(self.stdin.take());
         let deadline = Instant::now() + patience;
-        // Its pipes end when it does, except if it has left children behind that hold them.
+        // The pipes close when the program exits, unless it left children behind that hold them open.
         let closed = self.output.wait_end(deadline) && self.errors.wait_end(deadline);
         let status = loop {
             match self.child.try_wait().map_err(|source| run_error(&self.program, source))? {
                 Some(status) => break status,
-                None if Instant::now() >= deadline => return Err(self.late("ended", patience)),
+                None if Instant::now() >= deadline => return Err(self.late("exited", patience)),
                 None => thread::sleep(POLL_INTERVAL),
             }
         };
@@ -142,23 +142,23 @@ impl Drop for Running {
     }
 }
 
-/// A process of a program that was started at a node.
+/// One process of a program that was started on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// Its pid at the node.
+    /// PID on the node.
     pub pid: u32,
-    /// Its pid as this process sees it.
+    /// PID on the host, in this process's PID namespace.
     pub outer_pid: u32,
 }
 
 impl Part {
-    /// CPU time of it and of all processes that it has started; nothing once it has ended.
+    /// Returns the CPU time of this process and its descendants; zero once it has exited.
     #[must_use]
     pub fn ticks(&self) -> Ticks {
         process::descendants_ticks(self.outer_pid)
     }
 
-    /// Its child that runs a program of this name, as soon as there is one; none if that takes too long.
+    /// Waits until this process has a child that runs `program`; returns `None` on timeout.
     #[must_use]
     pub fn child(&self, program: &str, patience: Duration) -> Option<Part> {
         let deadline = Instant::now() + patience;
@@ -176,26 +176,26 @@ impl Part {
         }
     }
 
-    /// True when it has ended, whether or not its parent knows it yet.
+    /// Returns whether the process has exited, even if it has not been reaped yet.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         process::has_ended(self.outer_pid)
     }
 }
 
-/// A program that has ended.
+/// The exit code and output of a finished program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finished {
-    /// The exit code; 128 and the signal if one has ended it.
+    /// The exit code, or 128 plus the signal number if a signal killed the program.
     pub code: i32,
-    /// All of its standard output.
+    /// Complete standard output.
     pub output: Vec<u8>,
-    /// All of its standard errors.
+    /// Complete standard error.
     pub errors: Vec<u8>,
 }
 
 impl Finished {
-    /// The output as text, without space at either end.
+    /// Returns the standard output as text, with surrounding whitespace trimmed.
     #[must_use]
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.output).trim().to_owned()

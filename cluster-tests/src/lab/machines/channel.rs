@@ -1,7 +1,7 @@
-//! How commands get into a machine: each connection carries one program, with its input, output, errors and exit code.
+//! Remote execution in an emulated machine. Each connection carries one program's stdin, stdout, stderr and exit code.
 //!
-//! The caller sends an [`Order`] as a line of JSON, then the input in frames, of which an empty one is the last. The
-//! machine answers with frames. A program whose caller is gone is killed.
+//! The caller sends an [`ExecRequest`] as a line of JSON, then the input in frames, ending with an empty frame. The
+//! machine replies with frames. If the caller disconnects, the program is killed.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -15,31 +15,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::lab::exec::shell_code;
 
-/// What is to be run in a machine.
+/// A request to run a program in an emulated machine.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Order {
-    /// Number of the user and of the group.
+    /// UID and GID to run as.
     pub id: u32,
     /// The program and its arguments.
     pub args: Vec<String>,
 }
 
-/// Carries out orders that come to this port, as root of the machine; returns only if it cannot.
+/// Executes requests that arrive on this TCP port. Runs as root inside the machine and returns only on error.
 ///
 /// # Errors
-/// When the port is not to be had.
+/// Fails if the TCP port cannot be bound.
 pub fn serve(port: u16) -> io::Result<()> {
     for caller in TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?.incoming() {
-        // A caller that has gone needs no answer.
+        // Errors are ignored, since a caller that has disconnected needs no reply.
         thread::spawn(|| caller.and_then(carry_out));
     }
     Ok(())
 }
 
-/// Has an order carried out by the machine at `address`, with this process's own input, output and errors; the exit code.
+/// Runs a program in the machine at `address`, connected to this process's standard streams, and returns its exit code.
 ///
 /// # Errors
-/// When the machine is not there, or no longer.
+/// Fails if the machine is unreachable or the connection breaks.
 pub fn call(address: SocketAddr, order: &Order) -> io::Result<i32> {
     let mut machine = TcpStream::connect(address)?;
     machine.set_nodelay(true)?;
@@ -79,8 +79,8 @@ fn carry_out(caller: TcpStream) -> io::Result<()> {
     let fed = Arc::clone(&child);
     thread::spawn(move || {
         feed(reader, input);
-        // If it has ended by itself nobody else is hit.
-        let _ = fed.lock().expect("nobody panics with it").kill();
+        // If the child has exited already, this cannot kill another process by mistake.
+        let _ = fed.lock().expect("the mutex is not poisoned").kill();
     });
     thread::scope(|scope| {
         scope.spawn(|| errors.map(|errors| pass_on(errors, ERRORS, &caller)));
@@ -89,10 +89,10 @@ fn carry_out(caller: TcpStream) -> io::Result<()> {
     send(&caller, ENDED, &wait(&child)?.to_le_bytes())
 }
 
-/// Gives a program its input; returns when the caller is gone.
+/// Forwards the caller's input frames to the program; returns when the caller disconnects.
 fn feed(mut caller: impl Read, mut input: Option<impl Write>) {
     while let Ok((_, bytes)) = receive(&mut caller) {
-        // A program may have closed its input, or ended.
+        // The program may have closed its input or exited.
         let is_over =
             bytes.is_empty() || input.as_mut().is_some_and(|input| input.write_all(&bytes).is_err());
         if is_over {
@@ -101,11 +101,11 @@ fn feed(mut caller: impl Read, mut input: Option<impl Write>) {
     }
 }
 
-/// The exit code, as a shell shows it.
+/// Waits for the child and returns its exit code as a shell would report it.
 fn wait(child: &Mutex<Child>) -> io::Result<i32> {
     loop {
-        // Whoever kills it needs it, too.
-        let status = child.lock().expect("nobody panics with it").try_wait()?;
+        // Poll instead of blocking, because the thread that kills the child needs the lock too.
+        let status = child.lock().expect("the mutex is not poisoned").try_wait()?;
         match status {
             Some(status) => return Ok(shell_code(status)),
             None => thread::sleep(POLL_INTERVAL),
@@ -113,7 +113,7 @@ fn wait(child: &Mutex<Child>) -> io::Result<i32> {
     }
 }
 
-/// Sends all that `from` gives, and an empty frame at its end.
+/// Sends everything read from `from` as frames, followed by an empty frame at end of file.
 fn pass_on(mut from: impl Read, kind: u8, to: &Mutex<TcpStream>) -> io::Result<()> {
     let mut buffer = vec![0; FRAME_BYTES];
     loop {
@@ -128,7 +128,7 @@ fn pass_on(mut from: impl Read, kind: u8, to: &Mutex<TcpStream>) -> io::Result<(
 fn send(to: &Mutex<TcpStream>, kind: u8, bytes: &[u8]) -> io::Result<()> {
     let count = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     let frame = [&[kind][..], &count.to_le_bytes(), bytes].concat();
-    to.lock().expect("nobody panics with it").write_all(&frame)
+    to.lock().expect("the mutex is not poisoned").write_all(&frame)
 }
 
 fn receive(from: &mut impl Read) -> io::Result<(u8, Vec<u8>)> {
@@ -145,7 +145,7 @@ const OUTPUT: u8 = 1;
 const ERRORS: u8 = 2;
 const ENDED: u8 = 3;
 
-/// As a shell says it of a program that it does not find.
+/// Exit code for a program that cannot be started, the same as a shell's "command not found".
 const NOT_STARTED: i32 = 127;
 
 const FRAME_BYTES: usize = 64 * 1024;

@@ -1,4 +1,4 @@
-//! What a machine finds in its memory when its kernel starts: the root of a node, and the program that makes it one.
+//! Builds the initial ramdisk of an emulated machine: a node's root file system and the init script that sets it up.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -13,7 +13,7 @@ use node_agent::dev::spec::NodeSpec;
 use super::super::LabError;
 use super::kernel::{MODULES, modules_list};
 
-/// Writes the file `initrd` into `directory`, for a kernel that was fetched and the node that `spec` describes.
+/// Writes the file `initrd` into `directory`, for an already fetched kernel and the node that `spec` describes.
 pub(super) fn pack(kernel: &Path, spec: &NodeSpec, directory: &Path) -> Result<PathBuf, LabError> {
     let files = directory.join("files");
     let boot = files.join("boot");
@@ -29,7 +29,7 @@ pub(super) fn pack(kernel: &Path, spec: &NodeSpec, directory: &Path) -> Result<P
         fs::write(boot.join("node"), spec_argument(spec))?;
         fs::write(boot.join("modules"), modules_list())?;
         for module in MODULES.map(|module| format!("{module}.ko")) {
-            // What is not there is built into the kernel.
+            // A module that has no file is built into the kernel.
             if kernel.join(&module).exists() {
                 fs::copy(kernel.join(&module), boot.join(&module))?;
             }
@@ -47,5 +47,5 @@ pub(super) fn pack(kernel: &Path, spec: &NodeSpec, directory: &Path) -> Result<P
     }
 }
 
-/// Runs before there are any libraries: of the package busybox-static.
+/// The binary from the busybox-static package, which runs before any shared libraries are available.
 const BUSYBOX: &str = "/bin/busybox";

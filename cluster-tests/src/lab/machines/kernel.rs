@@ -1,4 +1,4 @@
-//! The distribution's own kernels, out of its packages.
+//! Fetches the distribution's kernels from its packages.
 
 use std::fs;
 use std::io;
@@ -9,20 +9,20 @@ use tempfile::TempDir;
 
 use super::super::LabError;
 
-/// A kernel that a machine can boot.
+/// A kernel that an emulated machine can boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kernel {
-    /// The one that Debian 12 came with.
+    /// Linux 6.1, the default kernel of Debian 12.
     Linux61,
-    /// The one that Debian 12 offers beside it.
+    /// Linux 6.12, the alternative kernel of Debian 12.
     Linux612,
 }
 
 impl Kernel {
-    /// All of them.
+    /// All supported kernels.
     pub const ALL: [Kernel; 2] = [Kernel::Linux61, Kernel::Linux612];
 
-    /// Its version, as far as it never changes.
+    /// Returns the major and minor version.
     #[must_use]
     pub fn version(self) -> &'static str {
         match self {
@@ -31,7 +31,7 @@ impl Kernel {
         }
     }
 
-    /// The package that always needs the newest one of this version.
+    /// Returns the metapackage that depends on the latest kernel of this version.
     fn package(self) -> &'static str {
         match self {
             Kernel::Linux61 => "linux-image-cloud-amd64",
@@ -39,10 +39,10 @@ impl Kernel {
         }
     }
 
-    /// The directory with the kernel as `vmlinuz` and its [`MODULES`]; downloaded when this machine has none yet.
+    /// Returns the directory with the kernel (`vmlinuz`) and its [`MODULES`], downloading them if they are not cached.
     ///
     /// # Errors
-    /// [`LabError::Kernel`] with what the package manager said.
+    /// Returns [`LabError::Kernel`] with the package manager's error output.
     pub(super) fn fetch(self) -> Result<PathBuf, LabError> {
         let kept = Path::new(CACHE).join(self.package());
         let is_whole = || fs::read_to_string(kept.join(LIST)).is_ok_and(|list| list == modules_list());
@@ -50,36 +50,36 @@ impl Kernel {
             return Ok(kept);
         }
         let failed = |reason| LabError::Kernel { package: self.package(), reason };
-        // Of a version of these tests that needed less.
+        // Remove any cache entry from an older version of these tests that needed fewer modules.
         let _ = fs::remove_dir_all(&kept);
         fs::create_dir_all(CACHE).map_err(|error| failed(format!("{CACHE}: {error}")))?;
         let unpacked = TempDir::new_in(CACHE).map_err(|error| failed(error.to_string()))?;
-        // The lists of packages may be missing, or older than what is to be had.
+        // The package lists may be missing or out of date.
         let downloaded = download(self.package(), unpacked.path()).or_else(|_| {
             run(Command::new("apt-get").args(["update", "-q"]))?;
             download(self.package(), unpacked.path())
         });
         downloaded.and_then(|()| keep(unpacked.path())).map_err(failed)?;
         match fs::rename(unpacked.path().join(KEPT), &kept) {
-            // Another test has been faster.
+            // Another test has filled the cache first.
             Err(_) if is_whole() => Ok(kept),
             renamed => renamed.map(|()| kept).map_err(|error| failed(error.to_string())),
         }
     }
 }
 
-/// Unpacks into `directory` the kernel that `package` needs.
+/// Downloads the kernel package that `package` depends on and unpacks it into `directory`.
 fn download(package: &str, directory: &Path) -> Result<(), String> {
     let needed = run(Command::new("apt-cache").args(["depends", package]))?;
     let needed = needed.lines().find_map(|line| line.trim().strip_prefix("Depends: ")).map(str::to_owned);
-    let needed = needed.ok_or_else(|| format!("no package {package} is known"))?;
+    let needed = needed.ok_or_else(|| format!("unknown package {package}"))?;
     run(Command::new("apt-get").args(["download", "-q", &needed]).current_dir(directory))?;
     let archive = files(directory)?.into_iter().find(|path| path.extension().is_some_and(|end| end == "deb"));
     let archive = archive.ok_or_else(|| format!("{needed} was not downloaded"))?;
     run(Command::new("dpkg").arg("-x").arg(archive).arg(directory)).map(drop)
 }
 
-/// Puts what a machine needs of an unpacked package into its directory [`KEPT`].
+/// Copies the kernel and the required modules from an unpacked package into its subdirectory [`EXTRACTED_DIR`].
 fn keep(package: &Path) -> Result<(), String> {
     let kept = package.join(KEPT);
     let failed = |error: io::Error| error.to_string();
@@ -112,7 +112,7 @@ fn files(directory: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(entries.flatten().map(|entry| entry.path()).collect())
 }
 
-/// What a command writes if it succeeds, and what it complains of if not.
+/// Runs a command and returns its stdout on success, or its stderr as the error.
 fn run(command: &mut Command) -> Result<String, String> {
     let name = command.get_program().display().to_string();
     let output = command.env("LC_ALL", "C").output().map_err(|error| format!("{name}: {error}"))?;
@@ -122,12 +122,12 @@ fn run(command: &mut Command) -> Result<String, String> {
     Err(format!("{name}: {}", String::from_utf8_lossy(&output.stderr).trim()))
 }
 
-/// The modules by name, a line each.
+/// Returns the module names, one per line.
 pub(super) fn modules_list() -> String {
     MODULES.join("\n") + "\n"
 }
 
-/// What a machine needs to see its disk and its network, and to make nodes itself, each after those that it needs itself.
+/// Kernel modules that a machine needs for its disk, its network and nested nodes, in dependency order.
 pub(super) const MODULES: [&str; 14] = [
     "virtio_ring",
     "virtio",
@@ -145,10 +145,10 @@ pub(super) const MODULES: [&str; 14] = [
     "veth",
 ];
 
-/// In the directory of a kernel: the modules that were looked for.
+/// File in a cached kernel's directory that lists the modules it was prepared with.
 const LIST: &str = "modules";
 
-/// Where kernels stay when a test is over.
+/// Directory in which kernels are cached between test runs.
 const CACHE: &str = "/var/cache/homing-lab";
 
 const KEPT: &str = "kept";

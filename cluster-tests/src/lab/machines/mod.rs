@@ -1,8 +1,8 @@
-//! Nodes as emulated machines, each with a kernel and a processor of its own.
+//! The emulated machine backend for lab nodes: each node has its own kernel and CPU.
 //!
-//! A machine sees this one's programs, read-only, and has everything else to itself. The emulator needs no help of the
-//! processor's. It runs in namespaces of its own and ends with them. What is looked at from outside on other grounds, such
-//! as the processes of a node, cannot be seen here: ask the machine by a command.
+//! A machine sees the host's programs read-only and shares nothing else. The emulator needs no hardware virtualization.
+//! It runs in its own namespaces and exits with them. Unlike on other backends, a node's processes and files cannot be
+//! inspected from outside; run a command in the machine instead.
 
 mod channel;
 mod initrd;
@@ -23,43 +23,43 @@ use super::{LabError, homing, programs};
 pub use channel::{Order, call, serve};
 pub use kernel::Kernel;
 
-/// What a machine is made of.
+/// Configuration of an emulated machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Machine {
-    /// What it boots.
+    /// The kernel to boot.
     pub kernel: Kernel,
-    /// What its programs can do.
+    /// The CPU model, which determines the instructions that programs can use.
     pub processor: Processor,
-    /// Whether its programs can read clocks without a system call.
+    /// Whether the vDSO is enabled, which lets programs read clocks without a system call.
     pub has_vdso: bool,
     /// Whether systemd is its first process. It loads units from [`UNITS`] only.
     pub has_systemd: bool,
 }
 
 impl Machine {
-    /// One with this kernel and a common processor.
+    /// Returns a machine with this kernel, a Haswell CPU and a vDSO.
     #[must_use]
     pub fn with(kernel: Kernel) -> Machine {
         Machine { kernel, processor: Processor::Haswell, has_vdso: true, has_systemd: false }
     }
 }
 
-/// A model of a processor.
+/// An emulated CPU model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Processor {
-    /// Of Intel, 2013, with AVX2.
+    /// Intel, 2013, with AVX2.
     Haswell,
-    /// Of AMD, 2017, with AVX2.
+    /// AMD, 2017, with AVX2.
     Epyc,
-    /// The least that a 64-bit processor can do, without XSAVE.
+    /// The minimal x86-64 CPU, without XSAVE.
     Plain,
 }
 
 impl Processor {
-    /// All of them.
+    /// All CPU models.
     pub const ALL: [Processor; 3] = [Processor::Haswell, Processor::Epyc, Processor::Plain];
 
-    /// As the emulator calls it.
+    /// Returns QEMU's name for the model.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -70,19 +70,19 @@ impl Processor {
     }
 }
 
-/// A machine that runs, as the lab reaches it.
+/// The lab's handle to a running emulated machine.
 #[derive(Debug)]
 pub(super) struct Emulated {
     address: SocketAddr,
     shell: PathBuf,
-    /// What both see: below it is [`super::exec::PID_DIRECTORY`].
+    /// Directory shared between host and machine, which contains [`super::exec::PID_DIRECTORY`].
     shared: PathBuf,
 }
 
 impl Emulated {
-    /// Boots `machine` as the node of `spec`, with `directory` for what it needs on this machine.
+    /// Boots `machine` as the node described by `spec`, using `directory` for its files on the host.
     ///
-    /// The [`Node`] holds the emulator.
+    /// The returned [`Node`] owns the emulator process.
     pub(super) fn boot(
         machine: Machine,
         spec: NodeSpec,
@@ -142,33 +142,33 @@ impl Emulated {
         let node = Node::start(&homing()?, &around, switch).map_err(failed)?;
         emulated.wait(&node).map_err(|why| {
             let said = fs::read(&console).unwrap_or_default();
-            let reason = format!("{why}; its console: {}", String::from_utf8_lossy(&said).trim());
+            let reason = format!("{why}; console output: {}", String::from_utf8_lossy(&said).trim());
             LabError::Machine { node: around.name.clone(), reason }
         })?;
         Ok((node, emulated))
     }
 
-    /// The command that runs in it what is appended, as a user and group of this number.
+    /// Returns a command that runs its appended arguments in the machine, with `id` as UID and GID.
     pub(super) fn exec_command(&self, id: u32) -> Command {
         let mut command = Command::new(&self.shell);
         command.args(["call", &self.address.to_string(), &id.to_string()]);
         command
     }
 
-    /// Where a path of the machine would be here; only what is shared is there.
+    /// Maps a path in the machine to a host path; only files in the shared directory exist there.
     pub(super) fn outside(&self, path: &str) -> PathBuf {
         self.shared.join(path.trim_start_matches('/'))
     }
 
-    /// Until it takes orders.
+    /// Waits until the machine accepts connections.
     fn wait(&self, node: &Node) -> Result<(), String> {
         let deadline = Instant::now() + BOOT_PATIENCE;
         while TcpStream::connect_timeout(&self.address, ANSWER_PATIENCE).is_err() {
             if let Some(code) = node.command_ended(POLL_INTERVAL) {
-                return Err(format!("the emulator ended with {code}"));
+                return Err(format!("the emulator exited with {code}"));
             }
             if Instant::now() > deadline {
-                return Err(format!("it was not up after {BOOT_PATIENCE:?}"));
+                return Err(format!("boot did not finish within {BOOT_PATIENCE:?}"));
             }
         }
         Ok(())
@@ -178,13 +178,13 @@ impl Emulated {
 /// The unit directory of a machine with systemd.
 pub const UNITS: &str = "/etc/lab-units";
 
-/// Where machines take orders.
+/// TCP port on which machines accept exec requests.
 const PORT: u16 = 7000;
 
-/// Of one machine; this one gives it as it is used.
+/// Memory size of one machine; the host allocates it on demand.
 const MEMORY: &str = "1G";
 
-/// An emulated processor has a tenth of this machine's speed, and may share it with others.
+/// Generous, because an emulated CPU has a tenth of the host's speed and may share a core with others.
 const BOOT_PATIENCE: Duration = Duration::from_secs(180);
 const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

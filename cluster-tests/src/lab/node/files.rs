@@ -1,4 +1,4 @@
-//! Files of a node.
+//! Reads and writes files on a lab node.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -10,10 +10,10 @@ use super::super::exec::{self, Program, User};
 use super::{COMMAND_PATIENCE, Entrance, LabNode};
 
 impl LabNode {
-    /// Reads a file of the node.
+    /// Reads a file on the node.
     ///
     /// # Errors
-    /// [`LabError::File`].
+    /// Returns [`LabError::File`] if the file cannot be read.
     pub fn read_file(&self, path: &str) -> Result<Vec<u8>, LabError> {
         if self.is_hidden(path) {
             return self.run(&["cat", path]).map(|finished| finished.output);
@@ -21,10 +21,10 @@ impl LabNode {
         fs::read(self.outside(path)).map_err(|source| self.file_error(path, source))
     }
 
-    /// Writes a file that exists at this node only; any user there can write to it.
+    /// Writes a world-writable file that exists only on this node.
     ///
     /// # Errors
-    /// [`LabError::File`].
+    /// Returns [`LabError::File`] if the file cannot be written.
     pub fn write_file(&self, path: &str, content: &[u8]) -> Result<(), LabError> {
         if self.is_hidden(path) {
             return self.put(path, content, "666");
@@ -35,10 +35,10 @@ impl LabNode {
             .map_err(|source| self.file_error(path, source))
     }
 
-    /// Puts a program of this machine at a path of the node, and nowhere else.
+    /// Copies a program from the host to `path` on this node only.
     ///
     /// # Errors
-    /// [`LabError::File`].
+    /// Returns [`LabError::File`] if the copy fails.
     pub fn install(&self, program: &Path, path: &str) -> Result<(), LabError> {
         if self.is_hidden(path) {
             let content = fs::read(program).map_err(|source| self.file_error(path, source))?;
@@ -47,7 +47,7 @@ impl LabNode {
         fs::copy(program, self.outside(path)).map(drop).map_err(|source| self.file_error(path, source))
     }
 
-    /// Writes a file by a command.
+    /// Writes a file by running a command on the node.
     pub(super) fn put(&self, path: &str, content: &[u8], mode: &str) -> Result<(), LabError> {
         let script = "cat >\"$0.new\" && chmod \"$1\" \"$0.new\" && mv \"$0.new\" \"$0\"";
         let program = Program::new("sh").args(&["-c", script, path, mode]).user(User::Root);
@@ -58,7 +58,7 @@ impl LabNode {
         if finished.code == 0 { Ok(()) } else { Err(self.file_error(path, std::io::Error::other(reason))) }
     }
 
-    /// True if only commands of the node see that path.
+    /// Returns whether `path` is inaccessible from the host, so that only commands on the node can reach it.
     pub(super) fn is_hidden(&self, path: &str) -> bool {
         matches!(self.entrance, Entrance::Machine(_)) && !path.starts_with(exec::PID_DIRECTORY)
     }
@@ -67,7 +67,7 @@ impl LabNode {
         LabError::File { node: self.name.clone(), path: path.to_owned(), source }
     }
 
-    /// Where a path of the node is in this process's view.
+    /// Maps a path on the node to the path under which the host can access it.
     pub(in crate::lab) fn outside(&self, path: &str) -> PathBuf {
         if let Entrance::Machine(machine) = &self.entrance {
             return machine.outside(path);

@@ -1,4 +1,4 @@
-//! What happens to agents and to the lines between them.
+//! Injects faults into agents and into the network between them.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -9,7 +9,7 @@ use cluster_tests::support::Chance;
 
 use super::stage::Stage;
 
-/// Kills agents and starts them again, or lets them stand still for a while: one, two or three at a time.
+/// Repeatedly kills and restarts, or stops and continues, one to three agents at a time.
 pub(super) fn strike_agents(stage: &Stage<'_>, mut chance: Chance) {
     while stage.goes_on() {
         rest(&mut chance);
@@ -33,11 +33,11 @@ pub(super) fn strike_agents(stage: &Stage<'_>, mut chance: Chance) {
     }
 }
 
-/// Cuts the servers into two sides that hear nothing of each other, or where one side hears and is not heard.
+/// Repeatedly partitions the servers into two groups, in both directions or in only one.
 pub(super) fn cut_lines(stage: &Stage<'_>, mut chance: Chance) {
     while stage.goes_on() {
         rest(&mut chance);
-        // One of the two sides drops what comes, what goes, or both.
+        // One group drops incoming datagrams, outgoing datagrams, or both.
         let side = some(stage, stage.lab.nodes().len() / 2, &mut chance);
         let others = stage.lab.nodes().iter().zip(1..).filter(|(_, number)| !side.contains(number));
         let others: Vec<String> = others.map(|(node, _)| node.address().to_string()).collect();
@@ -58,13 +58,13 @@ pub(super) fn cut_lines(stage: &Stage<'_>, mut chance: Chance) {
     }
 }
 
-/// Up to so many nodes, one at least.
+/// Picks between one and `max` node numbers at random.
 fn some(stage: &Stage<'_>, most: usize, chance: &mut Chance) -> Vec<usize> {
     let mut all: Vec<usize> = (1..=stage.lab.nodes().len()).collect();
     (0..=chance.below(most)).map(|_| all.swap_remove(chance.below(all.len()))).collect()
 }
 
-/// Long enough for an election now and then.
+/// Sleeps for a random time that is sometimes long enough for an election.
 fn rest(chance: &mut Chance) {
     thread::sleep(REST_MAX.mul_f64(chance.part()));
 }

@@ -1,4 +1,4 @@
-//! Servers that are removed for good, and machines that join again as new ones.
+//! Removes Raft servers permanently and rejoins their machines as new servers.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -8,7 +8,7 @@ use cluster_tests::support::Chance;
 
 use super::stage::{Stage, ask};
 
-/// Replaces one server after the other; the first one alone can admit others, and stays.
+/// Repeatedly replaces a random server, except the first, which is the only one that can admit nodes.
 pub(super) fn replace_servers(stage: &Stage<'_>, mut chance: Chance) {
     loop {
         thread::sleep(REST);
@@ -16,7 +16,7 @@ pub(super) fn replace_servers(stage: &Stage<'_>, mut chance: Chance) {
             return;
         }
         let number = 2 + chance.below(stage.lab.nodes().len() - 1);
-        // Somebody else may be busy with it: then it is another one's turn.
+        // Skip this round if another fault thread has locked the node.
         if let Some(taken) = stage.take(number) {
             replace(stage, number);
             drop(taken);
@@ -25,7 +25,7 @@ pub(super) fn replace_servers(stage: &Stage<'_>, mut chance: Chance) {
     }
 }
 
-/// Until it has joined again. Any answer can be lost on the way, so each round begins from the beginning.
+/// Revokes a node and rejoins it. Any reply can be lost, so each retry starts from the first step.
 fn replace(stage: &Stage<'_>, number: usize) {
     let (first, node) = (stage.lab.node(1), stage.lab.node(number));
     let listen = format!("{}:7749", node.address());
@@ -37,10 +37,10 @@ fn replace(stage: &Stage<'_>, number: usize) {
             why = format!("{args:?}: {done:?}");
             done.filter(|done| fine.contains(&done.code))
         };
-        // Somebody who was admitted and never heard of it has the name, or nobody has.
+        // Revoke first: an earlier attempt may have admitted the node without the node learning of it.
         if is_done(first, &["node", "revoke", "--now", node.name()], &[0, NOT_FOUND]).is_some() {
             stage.kill_agent(number);
-            // Parents of jobs may still write there.
+            // Retry, because job parent processes may still be writing there.
             node.run(&["sh", "-c", "until rm -rf /var/lib/homing; do :; done"]).unwrap();
             if let Some(line) = is_done(first, &["token", "create", "--role", "server"], &[0]) {
                 let line = line.text();
@@ -51,18 +51,18 @@ fn replace(stage: &Stage<'_>, number: usize) {
                 }
             }
         }
-        assert!(Instant::now() < deadline, "{} cannot be replaced: {why}", node.name());
+        assert!(Instant::now() < deadline, "cannot replace {}: {why}", node.name());
         thread::sleep(AGAIN_AFTER);
     }
 }
 
-/// Exit code: nobody has this name.
+/// Exit code for an unknown node name.
 const NOT_FOUND: i32 = 3;
 
-/// Between two replacements.
+/// Pause between two replacements.
 const REST: Duration = Duration::from_secs(7);
 
-/// With the time until all is well again.
+/// Timeout for a replacement, including the time until the faults stop.
 const REPLACED_MAX: Duration = Duration::from_secs(150);
 
 const AGAIN_AFTER: Duration = Duration::from_millis(300);

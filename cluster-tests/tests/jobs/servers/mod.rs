@@ -1,4 +1,5 @@
-//! Five servers agree while their agents are killed and stopped, their lines are cut, and they leave and join again.
+//! Five Raft servers stay consistent while their agents are killed and stopped, the network is partitioned, and servers
+//! are replaced.
 //!
 //! ```text
 //! clients (work, names) --homing--> five servers <-- faults, members
@@ -7,7 +8,7 @@
 //!                     verdict <--- the queue as each server has it, and what the jobs have written
 //! ```
 //!
-//! For a minute, or for ten.
+//! The test runs for one minute, or ten in a full run.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -31,7 +32,7 @@ pub(crate) fn agree(ground: Ground) {
     let desk = Desk::of_servers(ground, SERVERS);
     let traces = desk.lab.traces().unwrap();
     work::prepare(&desk.lab);
-    // As long as it runs, whatever is to come after it waits.
+    // This job never exits, so jobs that depend on it stay queued.
     let first = desk.done("submit --home n1 --cpus 0 -- sleep infinity");
     assert_eq!(first, FIRST.to_string());
 
@@ -54,25 +55,25 @@ pub(crate) fn agree(ground: Ground) {
     let calm = Instant::now();
     let [killed, stopped, cut, replaced] = [&stage.killed, &stage.stopped, &stage.cut, &stage.replaced]
         .map(|count| count.load(Ordering::Relaxed));
-    println!("{killed} agents killed, {stopped} stopped, {cut} cuts, {replaced} servers replaced");
+    println!("{killed} agents killed, {stopped} stopped, {cut} partitions, {replaced} servers replaced");
 
     desk.lab.wait_for_members().unwrap_or_else(|error| panic!("{error}{}", desk.logs()));
     desk.wait_for_votes();
-    // Whatever was on its way has come, or never will.
+    // Wait until every request still in flight has either been committed or expired.
     thread::sleep(LATE_MAX.saturating_sub(calm.elapsed()));
     verdict::judge(&desk.lab, &records, stage.now()).unwrap_or_else(|why| panic!("{why}{}", desk.logs()));
-    assert!(killed >= 3 && stopped >= 2 && cut >= 3 && replaced >= 1, "that was no storm");
+    assert!(killed >= 3 && stopped >= 2 && cut >= 3 && replaced >= 1, "too few faults were injected");
 
     desk.done(&format!("cancel {FIRST}"));
     drop(desk);
     let left = traces.left_after(PATIENCE);
-    assert!(left.is_empty(), "left on this machine: {left:?}");
+    assert!(left.is_empty(), "leaked on this machine: {left:?}");
 }
 
 const SERVERS: u8 = 5;
 
-/// A server proposes for six seconds what was asked of it, and two more may pass on the line.
+/// Maximum lifetime of a request: a server retries a proposal for six seconds, plus two seconds in the network.
 const LATE_MAX: Duration = Duration::from_secs(10);
 
-/// The first job of a cluster.
+/// ID of the first job in a cluster.
 const FIRST: u64 = 1;

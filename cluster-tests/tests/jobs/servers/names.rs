@@ -1,6 +1,7 @@
-//! Names of jobs: each belongs to one job at a time, and whoever asks for one that is taken is told by whom.
+//! Clients that compete for job names. A name belongs to one job at a time, and a submission under a taken name reports
+//! that job.
 //!
-//! The jobs never start, so a name is an object that only clients change: it is taken, held, let go on, and cancelled.
+//! The jobs never start, so only clients change a name's state: they take it, and hold, resume or cancel its job.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -13,33 +14,33 @@ use cluster_tests::support::Chance;
 use super::FIRST;
 use super::stage::{Answer, Order, Record, Stage};
 
-/// What a client wants of a name; jobs are meant by their numbers.
+/// A client's request about a name. Jobs are identified by their IDs.
 #[derive(Clone, Debug)]
 pub(super) enum Wish {
-    /// Submit a job of this tag under the name.
+    /// Submits a job with this tag under the name.
     Take { tag: String },
-    /// Hold the job, or let it go on.
+    /// Holds or resumes the job.
     Hold { job: u64, held: bool },
-    /// End it: the name is free.
+    /// Cancels the job, which frees the name.
     Cancel { job: u64 },
-    /// See whose the name is.
+    /// Queries which job has the name.
     Look,
 }
 
-/// What has happened to a name, as somebody was told.
+/// The effect of a request on a name, according to the reply.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Deed {
-    /// It was free, and belongs to this job.
+    /// The name was free and now belongs to this job.
     Took(u64),
-    /// It belonged to this job when somebody else wanted it.
+    /// A submission was refused because this job had the name.
     Was(u64),
-    /// The job was held, or let go on.
+    /// The job was held (true) or resumed (false).
     Held(u64, bool),
-    /// The job is over.
+    /// The job was cancelled.
     Cancelled(u64),
-    /// The job was over before.
+    /// The job had already finished.
     WasOver(u64),
-    /// This was seen.
+    /// A query returned this owner.
     Seen(Owner),
 }
 
@@ -66,10 +67,10 @@ impl Action for Deed {
     }
 }
 
-/// Does one thing after the other to any name, at any server.
+/// Runs one client, which sends random requests about random names to random servers, and returns its history.
 pub(super) fn use_them(stage: &Stage<'_>, client: usize, mut chance: Chance) -> Vec<Record> {
     let mut records = Vec::new();
-    // By name: the job that was last seen to have it.
+    // For each name, the job that was last seen to have it.
     let mut known: BTreeMap<String, u64> = BTreeMap::new();
     while stage.goes_on() {
         thread::sleep(PAUSE);
@@ -109,15 +110,15 @@ fn ask(stage: &Stage<'_>, name: &str, wish: &Wish, chance: &mut Chance) -> Recor
         }
         Wish::Look => &["jobs", name, "--json"],
     };
-    // Names are per user, so the clients that compete for them are one user.
+    // Names are per user, so all competing clients run as the same user.
     stage.ask(User::Worker, order, args, chance)
 }
 
-/// What an answer says about a name; none if it says nothing. What a submission without an answer has done is seen only
-/// in the end.
+/// Interprets a reply as an effect on the name, if it implies one. The effect of a submission that got no reply is
+/// determined only at the end of the test.
 ///
 /// # Panics
-/// If the answer is none that there should be.
+/// If the reply is unexpected.
 pub(super) fn deed(wish: &Wish, answer: &Answer) -> Option<Deed> {
     match (wish, answer) {
         (Wish::Take { .. }, Answer::Done(job)) => Some(Deed::Took(job.parse().unwrap())),
@@ -132,19 +133,19 @@ pub(super) fn deed(wish: &Wish, answer: &Answer) -> Option<Deed> {
             let by = why.split("your job ").nth(1).and_then(|rest| rest.split(' ').next());
             Some(Deed::Was(by.unwrap().parse().unwrap()))
         }
-        (Wish::Hold { job, .. } | Wish::Cancel { job }, Answer::Refused(why)) if why.contains(" is over") => {
+        (Wish::Hold { job, .. } | Wish::Cancel { job }, Answer::Refused(why)) if why.contains(" has already finished") => {
             Some(Deed::WasOver(*job))
         }
         (Wish::Look, Answer::Refused(why)) if why.contains("none of your jobs has this name") => {
             Some(Deed::Seen(None))
         }
-        // This server has not heard of the job yet.
+        // This server has not learned of the job yet.
         (_, Answer::Refused(why)) if why.contains("no job has this number") => None,
         (wish, Answer::Refused(why)) => panic!("{wish:?}: {why}"),
     }
 }
 
-/// Whose a name is, by the row of the last job that had it.
+/// Returns a name's owner, given the JSON row of the last job that had the name.
 pub(super) fn owner(row: &serde_json::Value) -> Owner {
     let held = match row["state"].as_str().unwrap() {
         "held" => true,
@@ -154,8 +155,8 @@ pub(super) fn owner(row: &serde_json::Value) -> Owner {
     Some((row["id"].as_str().unwrap().parse().unwrap(), held))
 }
 
-/// At a time; every minute has others.
+/// Number of names in use at a time. A new set is used every minute.
 const NAMES: usize = 3;
 
-/// Between two orders of one client.
+/// Pause between two requests of one client.
 const PAUSE: Duration = Duration::from_millis(200);

@@ -1,4 +1,4 @@
-//! What clients and faults share, and how a client's order is recorded.
+//! State shared by the client and fault threads, and the recording of client requests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -9,13 +9,13 @@ use cluster_tests::support::{Chance, wait_for};
 
 use super::names::Wish;
 
-/// The cluster and the time for which it is troubled.
+/// The cluster, the duration of fault injection, and the fault counters.
 pub(super) struct Stage<'a> {
     pub(super) lab: &'a Lab,
     began: Instant,
     length: Duration,
     places: Vec<Place>,
-    /// Jobs that were, or may have been, submitted.
+    /// Number of jobs that were, or may have been, submitted.
     jobs: AtomicU64,
     pub(super) killed: AtomicU64,
     pub(super) stopped: AtomicU64,
@@ -23,43 +23,44 @@ pub(super) struct Stage<'a> {
     pub(super) replaced: AtomicU64,
 }
 
-/// A server's node.
+/// Fault state of one server's node.
 struct Place {
-    /// Whoever does something to its agent has it.
+    /// Lock held by the thread that is disrupting this node's agent.
     hand: Mutex<()>,
-    /// Grows before and after each death of an agent.
+    /// Counter that is incremented before and after each kill of the agent.
     deaths: AtomicU64,
 }
 
-/// What a client can ask for.
+/// A request that a client can send.
 #[derive(Clone, Debug)]
 pub(super) enum Order {
-    /// A job that runs; so many of its attempts fail.
+    /// Submits a job that runs and whose first `fails` attempts fail.
     Work { tag: String, fails: u32 },
-    /// Something about a name.
+    /// A request about a job name.
     Name { name: String, wish: Wish },
 }
 
-/// What a client has asked for, and what it knows of it.
+/// A client's request with its timing and reply.
 #[derive(Clone, Debug)]
 pub(super) struct Record {
     pub(super) order: Order,
-    /// In microseconds of this scenario, as the next one.
+    /// Start time in microseconds since the scenario began; `ended` uses the same unit.
     pub(super) begun: u64,
     pub(super) ended: u64,
-    /// The agent that was asked; a number of its own if there was more than one.
+    /// Identifies the agent incarnation that handled the request. The value is unique if the agent was killed during
+    /// the request.
     pub(super) server: u64,
     pub(super) answer: Answer,
 }
 
-/// What a client was told.
+/// The reply that a client received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
-    /// It is done; what was printed.
+    /// The request succeeded, with this output.
     Done(String),
-    /// It is not done, for this reason.
+    /// The request had no effect, for this reason.
     Refused(String),
-    /// It may be done, now or later.
+    /// The outcome is unknown: the request may take effect now, later or never.
     Unknown,
 }
 
@@ -79,28 +80,29 @@ impl<'a> Stage<'a> {
         }
     }
 
-    /// True until all is to be well again.
+    /// Returns whether the fault injection phase is still running.
     pub(super) fn goes_on(&self) -> bool {
         self.began.elapsed() < self.length
     }
 
-    /// Microseconds since the start.
+    /// Returns the microseconds since the start.
     pub(super) fn now(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_micros()).unwrap()
     }
 
-    /// In whole minutes.
+    /// Returns the whole minutes since the start.
     pub(super) fn minute(&self) -> u64 {
         self.began.elapsed().as_secs() / 60
     }
 
-    /// Whether one more job may be submitted now: they are spread over the time, for a server shows so many and no more.
+    /// Returns whether another job may be submitted now. Submissions are spread over the run, because a server lists
+    /// only a limited number of jobs.
     pub(super) fn has_room(&self) -> bool {
         let (now, length) = (self.began.elapsed().as_millis(), self.length.as_millis());
         u128::from(self.jobs.load(Ordering::Relaxed)) * length < JOBS_MAX * now
     }
 
-    /// Has some server do something for a client.
+    /// Sends a client's request to a random server and records the result.
     pub(super) fn ask(&self, user: User, order: Order, args: &[&str], chance: &mut Chance) -> Record {
         let at = chance.below(self.places.len());
         let deaths = || self.places[at].deaths.load(Ordering::SeqCst);
@@ -122,22 +124,22 @@ impl<'a> Stage<'a> {
         Record { order, begun, ended, server, answer }
     }
 
-    /// Takes the agent of a node in hand, unless somebody else has it.
+    /// Locks a node for fault injection, unless another thread has locked it.
     pub(super) fn take(&self, number: usize) -> Option<MutexGuard<'_, ()>> {
         self.places[number - 1].hand.try_lock().ok()
     }
 
-    /// Kills the agent of a node that was taken in hand.
+    /// Kills the agent of a node that the caller has locked.
     pub(super) fn kill_agent(&self, number: usize) {
         let (node, deaths) = (self.lab.node(number), &self.places[number - 1].deaths);
         deaths.fetch_add(1, Ordering::SeqCst);
         node.agent_pid().into_iter().for_each(kill);
-        wait_for("the end of the agent", || node.agent_pid().is_none());
+        wait_for("the agent to exit", || node.agent_pid().is_none());
         deaths.fetch_add(1, Ordering::SeqCst);
     }
 }
 
-/// Runs `homing` at a node as root; none if it does not end in time.
+/// Runs `homing` at a node as root. Returns `None` if it does not exit in time.
 pub(super) fn ask(node: &LabNode, args: &[&str]) -> Option<Finished> {
     ask_as(User::Root, node, args)
 }
@@ -146,11 +148,11 @@ fn ask_as(user: User, node: &LabNode, args: &[&str]) -> Option<Finished> {
     node.start_homing_as(user, args).and_then(|order| order.finish(ORDER_MAX)).ok()
 }
 
-/// Exit codes that say that nothing was done: failed, senseless, not found, not allowed, refused.
+/// Exit codes that guarantee that the request had no effect: failed, usage error, not found, not permitted, refused.
 const SURE: [i32; 5] = [1, 2, 3, 4, 6];
 
-/// A server needs six seconds to say that it finds no majority.
+/// Timeout for one command. A server needs six seconds to report that it has no quorum.
 const ORDER_MAX: Duration = Duration::from_secs(12);
 
-/// Fewer than a server shows at once.
+/// Total number of jobs to submit; fewer than a server lists at once.
 const JOBS_MAX: u128 = 600;

@@ -1,4 +1,4 @@
-//! Whether what the clients were told, what the servers know and what the jobs have done are one story.
+//! Checks that the clients' replies, the servers' queues and the jobs' own logs are consistent with each other.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,16 @@ use super::names::{Deed, Wish, deed, owner};
 use super::stage::{Answer, Order, Record, ask};
 use super::work::RUNS;
 
-/// A job as a server shows it.
+/// A job's JSON row, as listed by a server.
 type Row = serde_json::Value;
 
-/// Checks everything, once all is well; `now` is later than every record.
+/// Runs all checks after the faults have stopped. `now` must be later than every record.
 ///
 /// # Errors
-/// What contradicts what.
+/// Returns a description of the first inconsistency.
 pub(super) fn judge(lab: &Lab, records: &[Record], now: u64) -> Result<(), String> {
     let mut rows = Vec::new();
-    wait_for("the end of all work", || {
+    wait_for("all jobs to finish", || {
         rows = listed(lab.node(1));
         !rows.is_empty() && rows.iter().all(|row| !is_work(row) || !row["code"].is_null())
     });
@@ -27,7 +27,7 @@ pub(super) fn judge(lab: &Lab, records: &[Record], now: u64) -> Result<(), Strin
         rows.iter().map(|row| ["id", "command", "state"].map(|key| row[key].clone())).collect()
     };
     for node in lab.nodes() {
-        wait_for("the same queue everywhere", || story(&listed(node)) == story(&rows));
+        wait_for("all servers to list the same queue", || story(&listed(node)) == story(&rows));
     }
     let tags = submitted_once(records, &rows)?;
     let lost = ran_once(lab, records, &rows, &tags)?;
@@ -45,16 +45,16 @@ pub(super) fn judge(lab: &Lab, records: &[Record], now: u64) -> Result<(), Strin
     Ok(())
 }
 
-/// Every acknowledged submission has one job, of the number that was told; one of unknown end has one at most. The jobs by
-/// their tags.
+/// Checks that each acknowledged submission created exactly one job with the reported ID, and each with an unknown
+/// outcome at most one. Returns the job IDs by tag.
 fn submitted_once(records: &[Record], rows: &[Row]) -> Result<BTreeMap<String, u64>, String> {
     let mut tags = BTreeMap::new();
-    // The first one was there before.
+    // Skip the first job, which was submitted before the clients started.
     for row in &rows[1..] {
         let tag =
             row["command"].as_str().and_then(|command| command.split(' ').next_back()).unwrap_or_default();
         if let Some(other) = tags.insert(tag.to_owned(), number(row)) {
-            return Err(format!("submission {tag} is job {other} and again {row}"));
+            return Err(format!("submission {tag} created two jobs: {other} and {row}"));
         }
     }
     let mut unclaimed = tags.clone();
@@ -67,13 +67,14 @@ fn submitted_once(records: &[Record], rows: &[Row]) -> Result<BTreeMap<String, u
             Answer::Unknown => true,
         };
         if !is_right {
-            return Err(format!("the cluster has {job:?} for {record:?}"));
+            return Err(format!("the cluster has job {job:?}, which contradicts {record:?}"));
         }
     }
-    if unclaimed.is_empty() { Ok(tags) } else { Err(format!("nobody has submitted {unclaimed:?}")) }
+    if unclaimed.is_empty() { Ok(tags) } else { Err(format!("no client submitted these jobs: {unclaimed:?}")) }
 }
 
-/// Every attempt has run once and none beside another one; how many were lost with their homes.
+/// Checks that each attempt ran exactly once and that the attempts of a job did not overlap. Returns the number of jobs
+/// lost with their homes.
 fn ran_once(
     lab: &Lab,
     records: &[Record],
@@ -85,7 +86,7 @@ fn ran_once(
         let text = String::from_utf8(node.read_file(RUNS).unwrap()).unwrap();
         for line in text.lines() {
             let [job, attempt, what, time] = line.split(' ').collect::<Vec<_>>()[..] else {
-                return Err(format!("{} has written {line}", node.name()));
+                return Err(format!("malformed log line at {}: {line}", node.name()));
             };
             let run = (time.parse().unwrap(), attempt.to_owned(), what.to_owned());
             runs.entry(job.parse().unwrap()).or_default().push(run);
@@ -105,7 +106,7 @@ fn ran_once(
         let expected: Vec<String> = attempts.collect();
         let is_right = match row["state"].as_str() {
             Some("done") => seen == expected,
-            // Its home left the cluster: it is not run again, and may have come to any point.
+            // The job's home left the cluster. The job is not rerun, and may have stopped at any point.
             Some("lost") => {
                 lost += 1;
                 row["note"].as_str().unwrap().contains("left the cluster") && expected.starts_with(&seen)
@@ -113,20 +114,20 @@ fn ran_once(
             _ => false,
         };
         if !is_right {
-            return Err(format!("{seen:?} was seen of {row}"));
+            return Err(format!("the logged attempts {seen:?} contradict the job {row}"));
         }
     }
-    if runs.is_empty() { Ok(lost) } else { Err(format!("these jobs ran and are not known: {runs:?}")) }
+    if runs.is_empty() { Ok(lost) } else { Err(format!("these jobs ran but are not in the queue: {runs:?}")) }
 }
 
-/// A job submitted after another one was acknowledged has a greater number, and none is left out.
+/// Checks that job IDs have no gaps, and that a job submitted after another was acknowledged has a greater ID.
 fn numbers_go_up(records: &[Record], tags: &BTreeMap<String, u64>) -> Result<(), String> {
     let submissions = records.iter().filter_map(|record| Some((record, *tags.get(tag(record)?)?)));
     let numbers = submissions.map(|(record, job)| operation(record, Number(job)));
-    explain(&super::FIRST, &numbers.collect::<Vec<_>>()).map_err(|why| format!("numbers of jobs: {why}"))
+    explain(&super::FIRST, &numbers.collect::<Vec<_>>()).map_err(|why| format!("job IDs are not linearizable: {why}"))
 }
 
-/// What happened to each name can be put into one order, which ends as things are now. How many names there are.
+/// Checks that the history of each name is linearizable and ends in the current state. Returns the number of names.
 fn names_have_one_owner(
     records: &[Record],
     rows: &[Row],
@@ -167,12 +168,12 @@ fn operation<A>(record: &Record, action: A) -> Operation<A> {
     Operation { action, begun: record.begun, end, server: record.server, is_look }
 }
 
-/// A job was given this number.
+/// The assignment of an ID to a job.
 #[derive(Debug)]
 struct Number(u64);
 
 impl Action for Number {
-    /// The last one.
+    /// The last ID that was assigned.
     type State = u64;
 
     fn apply(&self, last: &u64) -> Option<u64> {
@@ -184,7 +185,7 @@ impl Action for Number {
     }
 }
 
-/// The tag of a submission.
+/// Returns the tag of a submission, or `None` for other requests.
 fn tag(record: &Record) -> Option<&String> {
     match &record.order {
         Order::Work { tag, .. } | Order::Name { wish: Wish::Take { tag }, .. } => Some(tag),
@@ -192,11 +193,11 @@ fn tag(record: &Record) -> Option<&String> {
     }
 }
 
-/// All jobs that a server knows; none if it cannot tell now.
+/// Returns all jobs that a server lists, or none if it cannot reply now.
 fn listed(node: &LabNode) -> Vec<Row> {
     let listed = ask(node, &["jobs", "--all", "--json"]).map(|listed| listed.output).unwrap_or_default();
     let mut listed: Row = serde_json::from_slice(&listed).unwrap_or_default();
-    assert!(listed["more"].as_u64().unwrap_or(0) == 0, "more jobs than a server shows");
+    assert!(listed["more"].as_u64().unwrap_or(0) == 0, "the server's job list is truncated");
     serde_json::from_value(listed["jobs"].take()).unwrap_or_default()
 }
 

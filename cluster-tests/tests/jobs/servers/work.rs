@@ -1,4 +1,4 @@
-//! Jobs that run, and write down when.
+//! Clients that submit jobs which log when they start and end.
 
 use std::thread;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use cluster_tests::support::Chance;
 
 use super::stage::{Order, Record, Stage};
 
-/// Puts the program and its file to every node.
+/// Installs the job script and its empty log file at every node.
 pub(super) fn prepare(lab: &Lab) {
     for node in lab.nodes() {
         node.write_file(TASK, SCRIPT.as_bytes()).unwrap();
@@ -16,7 +16,7 @@ pub(super) fn prepare(lab: &Lab) {
     }
 }
 
-/// Submits one after the other at any server.
+/// Runs one client, which submits jobs to random servers, and returns its history.
 pub(super) fn submit(stage: &Stage<'_>, client: usize, mut chance: Chance) -> Vec<Record> {
     let mut records = Vec::new();
     while stage.goes_on() {
@@ -38,7 +38,8 @@ pub(super) fn submit(stage: &Stage<'_>, client: usize, mut chance: Chance) -> Ve
     records
 }
 
-/// The nodes share no file, but the clock of this machine: it tells whether two attempts ran at the same time.
+/// The job script. Nodes share no files but do share this machine's clock, so timestamps show whether two attempts
+/// overlapped.
 const SCRIPT: &str = r#"
 say() { echo "$HOMING_JOB $HOMING_ATTEMPT $1 ${EPOCHREALTIME/[.,]/}" >>/tmp/runs; }
 say begun
@@ -49,8 +50,8 @@ say ended
 
 const TASK: &str = "/tmp/task";
 
-/// Lines of job, attempt, `begun` or `ended`, and microseconds.
+/// Log file whose lines hold the job ID, the attempt, `begun` or `ended`, and a timestamp in microseconds.
 pub(super) const RUNS: &str = "/tmp/runs";
 
-/// Between two orders of one client.
+/// Pause between two requests of one client.
 const PAUSE: Duration = Duration::from_millis(200);

@@ -1,4 +1,4 @@
-//! Clients of web servers: every body is compared, and every request must have been seen by the server once.
+//! HTTP clients. They compare every response body and check that the server logged every request exactly once.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -13,12 +13,12 @@ use cluster_tests::lab::LabNode;
 
 use super::inputs;
 
-/// What the servers have in their directory: paths and contents.
+/// Returns the paths and contents of the files that the servers serve.
 pub(crate) fn files() -> Vec<(String, Vec<u8>)> {
     pages().iter().map(|(name, content)| (format!("/tmp/{name}"), content.clone())).collect()
 }
 
-/// Asks again and again, on one connection that must last.
+/// Sends requests in a loop on one connection, which must stay open.
 pub(crate) fn talk_on_one_connection(talk: &mut Talk) -> Result<(), String> {
     let mut connection = connect(talk)?;
     while talk.goes_on() {
@@ -29,28 +29,28 @@ pub(crate) fn talk_on_one_connection(talk: &mut Talk) -> Result<(), String> {
     Ok(())
 }
 
-/// Asks again and again, on a new connection each time.
+/// Sends requests in a loop, each on a new connection.
 pub(crate) fn talk(talk: &mut Talk) -> Result<(), String> {
     while talk.goes_on() {
         let (number, client) = (talk.requests(), talk.number);
         let mut connection = connect(talk)?;
         talk.ask(|| ask(&mut connection, client, number, "close"))?;
         let mut rest = Vec::new();
-        connection.read_to_end(&mut rest).map_err(|error| format!("at the end of an answer: {error}"))?;
+        connection.read_to_end(&mut rest).map_err(|error| format!("cannot read to the end of the response: {error}"))?;
         if !rest.is_empty() {
-            return Err(format!("{} bytes after the end of an answer", rest.len()));
+            return Err(format!("{} extra bytes after the response", rest.len()));
         }
         thread::sleep(PAUSE);
     }
     Ok(())
 }
 
-/// nginx has logged each request once.
+/// Checks that nginx logged each request exactly once.
 pub(crate) fn nginx_was_asked_once(home: &LabNode, served: &[Served]) -> Result<(), String> {
     was_asked_once(home, NGINX_LOG, served)
 }
 
-/// Python's server has logged each request once.
+/// Checks that Python's HTTP server logged each request exactly once.
 pub(crate) fn python_was_asked_once(home: &LabNode, served: &[Served]) -> Result<(), String> {
     was_asked_once(home, PYTHON_LOG, served)
 }
@@ -72,7 +72,7 @@ fn was_asked_once(home: &LabNode, log: &str, served: &[Served]) -> Result<(), St
             }
         }
     }
-    if seen.is_empty() { Ok(()) } else { Err(format!("requests were logged that nobody made: {seen:?}")) }
+    if seen.is_empty() { Ok(()) } else { Err(format!("the log has requests that no client sent: {seen:?}")) }
 }
 
 fn connect(talk: &Talk) -> Result<BufReader<TcpStream>, String> {
@@ -104,10 +104,10 @@ fn ask(
     let header = |name: &str| headers.get(name).map(String::as_str);
     let body = match (header("content-length"), header("transfer-encoding")) {
         (Some(length), None) => {
-            sized(server, length.parse().map_err(|_| format!("{name}: {length:?} bytes"))?)
+            sized(server, length.parse().map_err(|_| format!("{name}: invalid Content-Length {length:?}"))?)
         }
         (None, Some("chunked")) => chunked(server),
-        _ => return Err(format!("{name}: a body without a length: {headers:?}")),
+        _ => return Err(format!("{name}: the response has no body length: {headers:?}")),
     };
     let mut body = body.map_err(answered)?;
     if header("content-encoding") == Some("gzip") {
@@ -120,7 +120,7 @@ fn ask(
     Err(format!("{name}: {} bytes instead of {}, first difference at {at:?}", body.len(), content.len()))
 }
 
-/// The first line of an answer, and its headers in lower case.
+/// Reads a response's status line and its headers, which are converted to lower case.
 fn head(server: &mut impl BufRead) -> io::Result<(String, HashMap<String, String>)> {
     let (mut status, mut headers) = (String::new(), HashMap::new());
     server.read_line(&mut status)?;
@@ -162,7 +162,7 @@ fn unzip(zipped: &[u8]) -> io::Result<Vec<u8>> {
     let output = gzip.wait_with_output()?;
     match (feeder.join(), output.status.success()) {
         (Ok(Ok(())), true) => Ok(output.stdout),
-        _ => Err(io::Error::other("the body is no gzip file")),
+        _ => Err(io::Error::other("the response body is not valid gzip")),
     }
 }
 
@@ -183,7 +183,7 @@ pub(crate) const PORT: u16 = 8000;
 pub(crate) const NGINX_LOG: &str = "/tmp/nginx.log";
 pub(crate) const PYTHON_LOG: &str = "/tmp/python.log";
 
-/// Packs what is not small, which makes it compute, and keeps one connection for all requests.
+/// nginx settings: compress all but small files, to cause CPU load, and allow all requests on one connection.
 pub(crate) const NGINX_HTTP: &str = "\
     access_log /tmp/nginx.log;
     keepalive_requests 1000000;
@@ -193,6 +193,6 @@ pub(crate) const NGINX_HTTP: &str = "\
     gzip_comp_level 9;
     gzip_min_length 5000;";
 
-/// Leaves the processor to the others between two requests.
+/// Pause between two requests, which leaves CPU time for other processes.
 const PAUSE: Duration = Duration::from_millis(2);
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! Programs that serve clients outside of the cluster, who check every answer.
+//! Servers whose clients run outside the cluster and check every reply.
 
 mod http;
 mod redis;
@@ -30,7 +30,7 @@ fn redis(_: &LabNode, length: Length) -> Scenario {
     Scenario { load: Some(load), work: Work::Waits, ..Scenario::new(program) }
 }
 
-/// With a master and workers, which share memory.
+/// Runs nginx with a master and two workers, which share memory.
 fn nginx(_: &LabNode, length: Length) -> Scenario {
     let settings = "daemon off; worker_processes 2;";
     let program = Program::new("nginx").args(&["-e", "stderr", "-c", "/tmp/nginx.conf", "-g", settings]);

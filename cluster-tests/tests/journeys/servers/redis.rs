@@ -1,4 +1,4 @@
-//! Clients of redis: its own command line, whose every answer is compared, and its own benchmark.
+//! Redis clients: `redis-cli`, whose replies are all checked, and `redis-benchmark`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use cluster_tests::check::{Served, Talk};
 use cluster_tests::lab::{LabNode, Program, User};
 
-/// `redis-cli` on one connection, with keys of its own.
+/// Runs `redis-cli` on one connection, with keys that no other client uses.
 pub(crate) fn talk(talk: &mut Talk) -> Result<(), String> {
     let mut cli = Cli::start(talk.server)?;
     let mut counts = vec![0; KEYS];
@@ -32,7 +32,7 @@ pub(crate) fn talk(talk: &mut Talk) -> Result<(), String> {
         talk.ask(|| cli.ask(&command, &expected))?;
         thread::sleep(PAUSE);
     }
-    // What was put there is there, once and in order; the last command may not have been given for the last key.
+    // Check that every value was stored once and in order. The last `RPUSH` for the last key may not have been sent.
     for (key, count) in counts.iter().enumerate() {
         let name = format!("{}:{key}", talk.number);
         if *count > 1 {
@@ -44,7 +44,7 @@ pub(crate) fn talk(talk: &mut Talk) -> Result<(), String> {
     cli.end()
 }
 
-/// `redis-benchmark` with ten connections, again and again: it ends with 1 at the first error.
+/// Runs `redis-benchmark` with ten connections in a loop. It exits with 1 at the first error.
 pub(crate) fn benchmark(talk: &mut Talk) -> Result<(), String> {
     let server = talk.server;
     while talk.goes_on() {
@@ -67,17 +67,17 @@ pub(crate) fn benchmark(talk: &mut Talk) -> Result<(), String> {
     cli.end()
 }
 
-/// At the end redis has written a whole database to its home, which then goes.
+/// Checks that Redis saved a valid database at its home, and deletes the file.
 pub(crate) fn has_saved(home: &LabNode, _: &[Served]) -> Result<(), String> {
     let check = format!("redis-check-rdb {DATABASE} && rm {DATABASE}");
     let check = home
         .exec(&Program::new("sh").args(&["-c", &check]).user(User::Root))
         .and_then(|check| check.finish(PATIENCE));
     let check = check.map_err(|error| error.to_string())?;
-    if check.code == 0 { Ok(()) } else { Err(format!("the database is not whole: {}", check.text())) }
+    if check.code == 0 { Ok(()) } else { Err(format!("the saved database is corrupt: {}", check.text())) }
 }
 
-/// `redis-cli`, which takes one command per line and prints one line for its answer.
+/// A running `redis-cli`, which reads one command per line and prints one line per reply.
 struct Cli {
     child: Child,
     commands: ChildStdin,
@@ -89,8 +89,8 @@ impl Cli {
         let mut cli = on("redis-cli", server);
         let cli = cli.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = cli.map_err(|error| format!("redis-cli: {error}"))?;
-        let commands = child.stdin.take().ok_or("its input is a pipe")?;
-        let answers = child.stdout.take().map(BufReader::new).ok_or("its output is a pipe")?;
+        let commands = child.stdin.take().ok_or("redis-cli has no stdin pipe")?;
+        let answers = child.stdout.take().map(BufReader::new).ok_or("redis-cli has no stdout pipe")?;
         Ok(Cli { child, commands, answers })
     }
 
@@ -102,7 +102,7 @@ impl Cli {
         if answer.trim_end() == expected {
             return Ok(());
         }
-        Err(format!("{command}: {answer:?} instead of {expected:?}"))
+        Err(format!("{command}: got {answer:?}, expected {expected:?}"))
     }
 
     fn end(self) -> Result<(), String> {
@@ -110,7 +110,7 @@ impl Cli {
         let output = self.child.wait_with_output().map_err(|error| error.to_string())?;
         match output.status.success() && output.stderr.is_empty() {
             true => Ok(()),
-            false => Err(format!("redis-cli ended with {}", output.status)),
+            false => Err(format!("redis-cli exited with {}", output.status)),
         }
     }
 }
@@ -125,7 +125,7 @@ fn text(name: &str, count: u64) -> String {
     format!("{name}-{count}.").repeat(1 + usize::try_from(count).unwrap_or(0) % 20)
 }
 
-/// What [`SCRIPT`] returns.
+/// Computes the value that [`SCRIPT`] must return.
 fn script(start: u64) -> u64 {
     (1..=SCRIPT_STEPS).fold(start, |sum, step| (sum * 31 + step) % 1_000_003)
 }
@@ -133,18 +133,18 @@ fn script(start: u64) -> u64 {
 pub(crate) const PORT: u16 = 6379;
 const DATABASE: &str = "/tmp/journey.rdb";
 
-/// Of each command of a benchmark.
+/// Number of requests per command in one benchmark run.
 const INCREMENTS: u64 = 100;
 const KEYS: usize = 50;
-/// Commands for one key in a row.
+/// Number of consecutive commands for one key.
 const STEPS: usize = 5;
 
-/// Gives redis something to compute.
+/// A Lua script that causes CPU load in Redis.
 const SCRIPT: &str =
     "local sum = tonumber(ARGV[1]) for step = 1, 1000000 do sum = (sum * 31 + step) % 1000003 end return sum";
 const SCRIPT_STEPS: u64 = 1_000_000;
 
-/// Leaves the processor to the others.
+/// Pause between two commands, which leaves CPU time for other processes.
 const PAUSE: Duration = Duration::from_millis(1);
 const BENCHMARK_PAUSE: Duration = Duration::from_millis(300);
 const PATIENCE: Duration = Duration::from_secs(20);

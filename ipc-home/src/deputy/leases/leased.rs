@@ -1,8 +1,8 @@
 //! Mapped files of the family's own user. A read lease makes any process that opens one for writing wait, deputies included, and
 //! sends SIGIO to the warden.
 //!
-//! A lease alone would fail an `open` with `O_NONBLOCK`, as truncate(1) and touch(1) make it, with EAGAIN. So a [`Guard`] holds
-//! writers before they reach the lease.
+//! With a lease alone, an `open` with `O_NONBLOCK`, as in truncate(1) and touch(1), would fail with EAGAIN. An
+//! [`OpenGuard`] therefore blocks writers before they reach the lease.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -17,7 +17,7 @@ use migration::sys::{Errno, lease};
 use super::{FileId, identity, notify_warden};
 use crate::deputy::guard::{Guard, Rule};
 
-/// The files with a lease. Dropping this releases the leases, and then the processes that wait.
+/// The files with a lease. Dropping this releases the leases and then unblocks the waiting processes.
 #[derive(Debug, Default)]
 pub(super) struct Leased {
     table: Table,
@@ -25,7 +25,8 @@ pub(super) struct Leased {
     guard: Option<Guard>,
 }
 
-/// Never locked while a file is opened or the guard's queue is asked for: the guard's thread needs it to answer.
+/// The leases by file. Never hold the lock while opening a file or locking the guard's queue, because the guard's
+/// thread needs it to respond.
 #[derive(Clone, Debug, Default)]
 struct Table(Arc<Mutex<HashMap<FileId, Lease>>>);
 
@@ -40,7 +41,7 @@ impl Leased {
     /// Leases a file for a family of this user.
     ///
     /// # Errors
-    /// As [`lease::take`].
+    /// Fails in the same cases as [`lease::take`].
     pub(super) fn add(&mut self, user: u32, id: FileId, file: File) -> Result<(), Errno> {
         if self.guard.is_none() {
             match Guard::begin(user, Writers(self.table.clone())) {
@@ -50,7 +51,7 @@ impl Leased {
             }
         }
         if self.guard.as_ref().is_none_or(|guard| guard.watch(&file).is_err()) {
-            tracing::debug!("a leased file has no guard: opening it for writing with O_NONBLOCK fails");
+            tracing::debug!("cannot watch a leased file with fanotify; opening it for writing with O_NONBLOCK will fail");
         }
         let mut table = self.table.lock();
         if let Err(errno) = lease::take(file.as_fd()) {
@@ -62,7 +63,7 @@ impl Leased {
         Ok(())
     }
 
-    /// The open file, through which it can be read without passing the guards of other families.
+    /// Returns the open file, which can be read without being blocked by the guards of other families.
     pub(super) fn file(&self, id: FileId) -> Option<Arc<File>> {
         self.table.lock().get(&id).map(|lease| Arc::clone(&lease.file))
     }
@@ -71,7 +72,7 @@ impl Leased {
         self.table.lock().is_empty()
     }
 
-    /// Releases the other files, and the processes that wait for them.
+    /// Releases the files for which `keeps` returns false, and unblocks the processes that wait for them.
     pub(super) fn retain(&mut self, keeps: impl Fn(FileId) -> bool) {
         let released: HashMap<FileId, Lease> = self.table.lock().extract_if(|id, _| !keeps(*id)).collect();
         for Lease { file, .. } in released.values() {
@@ -86,7 +87,7 @@ impl Leased {
         }
     }
 
-    /// Whether a writer waits, or has waited.
+    /// Returns whether a writer is waiting or has waited.
     pub(super) fn is_wanted(&self) -> bool {
         self.guard.as_ref().is_some_and(Guard::is_wanted)
             || self.table.lock().values().any(|lease| !lease::is_intact(lease.file.as_fd()))
@@ -95,7 +96,7 @@ impl Leased {
 
 impl Drop for Leased {
     fn drop(&mut self) {
-        // The guard's thread has the table too, and may outlive this for a moment.
+        // The guard's thread shares the table and may briefly outlive this value.
         self.table.lock().drain().for_each(|(_, lease)| lease::release(lease.file.as_fd()));
     }
 }
@@ -112,11 +113,11 @@ impl Rule for Writers {
     /// The kernel's default for `lease-break-time`.
     const OWN_WAIT: Option<Duration> = Some(Duration::from_secs(45));
 
-    /// The event does not say how the file is opened. But the kernel has counted a writer by now, so the lease cannot be renewed.
-    /// A reader that comes while a writer waits is taken for one too.
+    /// The fanotify event does not include the open mode. But the kernel has already counted a writer, so renewing the
+    /// lease fails. A reader that arrives while a writer is waiting is treated as a writer too.
     ///
-    /// Deputies of any family go on to the lease. A return can interrupt them there but not here, so two families that open each
-    /// other's file would keep each other from coming home.
+    /// Deputies of any family are let through to block on the lease. A recall can interrupt them there but not in
+    /// fanotify, where two families that open each other's files would deadlock.
     fn holds(&mut self, opening: &Opening) -> bool {
         let table = self.0.lock();
         let lease = opened(opening).and_then(|id| table.get(&id)).filter(|lease| !lease.is_given_up);

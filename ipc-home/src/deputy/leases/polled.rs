@@ -36,7 +36,7 @@ struct Entry {
 type Version = (u64, i64, i64);
 
 impl Polled {
-    /// Polls a file whose present state is `seen`.
+    /// Starts polling a file whose current state is `metadata`.
     ///
     /// # Errors
     /// EAGAIN if the thread cannot be started.
@@ -58,14 +58,14 @@ impl Polled {
         self.0.as_ref().is_none_or(|table| table.lock().is_empty())
     }
 
-    /// Forgets the other files.
+    /// Stops polling the files for which `keeps` returns false.
     pub(super) fn retain(&mut self, keeps: impl Fn(FileId) -> bool) {
         if let Some(table) = &self.0 {
             table.lock().retain(|id, _| keeps(*id));
         }
     }
 
-    /// Whether the thread has seen a change of one of them.
+    /// Returns whether the polling thread has detected a change in any file.
     pub(super) fn has_changed(&self) -> bool {
         let has_changed = |entry: &Arc<Entry>| entry.has_changed.load(Ordering::Acquire);
         self.0.as_ref().is_some_and(|table| table.lock().values().any(has_changed))

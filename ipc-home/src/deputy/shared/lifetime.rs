@@ -1,4 +1,5 @@
-//! How long shared memory lives. Only the guest knows who has it mapped, only home who has it open and whether it has a name.
+//! Garbage collection of shared memory. Only the guest knows which objects are mapped, and only home knows which are
+//! open or have a name.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -7,13 +8,13 @@ use migration::leave::sharers;
 use super::{Memory, SharedMemory};
 
 impl SharedMemory {
-    /// Whether it has doubled since the guest last gave some back, so that looking again costs little beside making it.
+    /// Returns whether the total size has doubled since the last sweep, so that the cost of another sweep is amortized.
     #[must_use]
     pub fn has_grown(&self) -> bool {
         self.weight() > self.kept.saturating_mul(2).saturating_add(UNSWEPT_BYTES)
     }
 
-    /// The numbers of those that live by their mappings alone.
+    /// Returns the IDs of the objects that are kept alive only by mappings: they have no name and no open descriptor.
     #[must_use]
     pub fn unreachable(&self, family: &[u32]) -> Vec<u64> {
         let open: Vec<u64> =
@@ -23,14 +24,15 @@ impl SharedMemory {
         all.map(|(number, _)| *number).collect()
     }
 
-    /// The guest has given these back.
+    /// Drops the objects that the guest has released.
     pub fn release(&mut self, numbers: &[u64]) {
         numbers.iter().for_each(|number| drop(self.memories.remove(number)));
         self.release_unused_guard();
         self.kept = self.weight();
     }
 
-    /// Number and size of those that the family can write and that others can still read when it has ended.
+    /// Returns the ID and size of each object that the family can write and that other processes can still read after
+    /// it exits.
     #[must_use]
     pub fn outliving(&self) -> Vec<(u64, u64)> {
         let outlives = |number: u64, memory: &Memory| {
@@ -40,7 +42,7 @@ impl SharedMemory {
         all.map(|(number, memory)| (*number, memory.bytes)).collect()
     }
 
-    /// Bytes in all; a small one counts for the descriptor that it takes.
+    /// Returns the total size in bytes. Small objects count as [`WEIGHT_MIN`], because each uses a descriptor.
     pub(super) fn weight(&self) -> u64 {
         self.memories.values().map(|memory| memory.bytes.max(WEIGHT_MIN)).fold(0, u64::saturating_add)
     }
@@ -52,6 +54,6 @@ impl Memory {
     }
 }
 
-/// So much is not worth a look.
+/// Growth below this size does not trigger a sweep.
 const UNSWEPT_BYTES: u64 = 256 << 20;
 const WEIGHT_MIN: u64 = 8 << 20;

@@ -15,37 +15,38 @@ use crate::deputy::Leases;
 use crate::deputy::guard::{Guard, Rule};
 use crate::deputy::leases::may_lease;
 
-/// Why memory with a name cannot be at a guest.
+/// The reason why named shared memory cannot migrate to a guest.
 #[derive(Debug, thiserror::Error)]
 pub enum Unprotected {
-    /// A confined family never comes home, so openers would wait in vain.
+    /// A confined family never comes home, so processes that open the object would never get its content.
     #[error(
-        "it is confined and can write shared memory that has a name, so others could not get its content"
+        "it is confined and can write shared memory that has a name, whose content other processes \
+         could then not get"
     )]
     Confined,
-    /// Openers must not wait for a family that may only read the file.
+    /// The family may only read the file, so it must not block the file's writers.
     #[error("its shared memory is another user's file, which is open for writing")]
     WrittenByOthers,
-    /// The kernel's error.
-    #[error("its shared memory has a name, and processes that open it cannot be made to wait: {0}")]
+    /// Setting up fanotify failed.
+    #[error("its shared memory has a name, and processes that open it cannot be blocked while it is away: {0}")]
     Kernel(#[from] io::Error),
 }
 
-/// The guard of a family's memory.
+/// Blocks processes that open a family's named shared memory.
 #[derive(Debug)]
 pub(super) struct Openers {
     /// Missing while no memory is guarded. The pipe stays, since the warden listens to it.
     guard: Option<Guard>,
-    /// Readable when a process has begun to wait.
+    /// Readable when a process has been blocked.
     news: OwnedFd,
     notify: PipeWriter,
 }
 
 impl SharedMemory {
-    /// Protects all memory that was kept, for the user of process `pid`.
+    /// Protects all opened objects, on behalf of the user of process `pid`.
     ///
     /// # Errors
-    /// When some of it cannot be protected; the family must not leave then.
+    /// Fails if an object cannot be protected. The family must not migrate then.
     pub fn protect_all(
         &mut self,
         pid: u32,
@@ -56,7 +57,8 @@ impl SharedMemory {
         numbers.into_iter().try_for_each(|number| self.protect(number, pid, leases, is_confined))
     }
 
-    /// Memory that nobody can write is kept like any mapped file, so readers do not wait. Otherwise every opener waits.
+    /// Protects one object. If no process can write it, it is monitored like any mapped file and readers are not
+    /// blocked. Otherwise every open is blocked.
     pub(super) fn protect(
         &mut self,
         number: u64,
@@ -101,7 +103,7 @@ impl SharedMemory {
         self.openers.as_ref().map(|openers| &openers.news)
     }
 
-    /// Lets the family's own processes go on, and returns whether another one wants the family to come home.
+    /// Unblocks the family's own processes, and returns whether another process is waiting for the family to come home.
     #[must_use]
     pub fn is_wanted(&self, family: &[u32]) -> bool {
         self.openers.as_ref().and_then(|openers| openers.guard.as_ref()).is_some_and(|guard| {
@@ -133,7 +135,7 @@ impl Openers {
 struct Everybody(PipeWriter);
 
 impl Rule for Everybody {
-    /// Going on would give the user's own programs stale content.
+    /// No timeout, because the user's own programs would then read stale content.
     const OWN_WAIT: Option<Duration> = None;
 
     fn holds(&mut self, _: &Opening) -> bool {

@@ -1,4 +1,4 @@
-//! Which descriptors are busy enough for home to look whether they can have a way.
+//! Detects descriptors that are used often enough for home to consider a direct channel.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use super::usage::descriptor;
 use crate::guest::state::Waiting;
 use crate::ways::protocol::Descriptor;
 
-/// The forwarded reads and writes of the present second.
+/// Counts the forwarded reads and writes per descriptor in the current second.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
     calls: HashMap<Descriptor, u32>,
@@ -16,7 +16,7 @@ pub(super) struct Demand {
 }
 
 impl Demand {
-    /// Counts a call that goes home. Its descriptor is returned whenever the count has doubled.
+    /// Counts a forwarded call. Returns its descriptor when the count reaches the threshold, and each time it doubles.
     pub(super) fn count(&mut self, pid: u32, call: &Waiting) -> Option<Descriptor> {
         direction(call.nr)?;
         if self.until.is_none_or(|until| call.began >= until) {
@@ -30,7 +30,8 @@ impl Demand {
     }
 }
 
-/// Opening and folding a way takes about as long as so many forwarded calls.
+/// Calls per second that justify a channel. Opening one and falling back costs about as much as this many forwarded
+/// calls.
 const CALLS_MIN: u32 = 32;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! What a thread says to home is kept back until its ways are folded and the family's bytes have arrived. To the thread and to home
-//! that is a slow network.
+//! Gates hold back a thread's messages to home until its direct channels have fallen back and the family's written
+//! bytes have been delivered. To the thread and to home this looks like a slow network.
 
 use crate::guest::Guest;
 use crate::guest::clone::is_thread;
@@ -18,7 +18,7 @@ pub(super) struct Gate {
 }
 
 impl Guest {
-    /// What there is to tell home or to do for the warden; in order for each thread.
+    /// Returns the next message for home or request to the warden. Order is preserved for each thread.
     pub fn take(&mut self) -> Option<Effect> {
         loop {
             let effect = self.effects.pop_front()?;
@@ -31,7 +31,7 @@ impl Guest {
         }
     }
 
-    /// Before a word that copies or closes descriptors.
+    /// Closes the thread's gate if `message` copies or closes descriptors.
     pub(in crate::guest) fn close_gate_for(&mut self, tid: u32, message: &FromBody) {
         match message {
             FromBody::Birth { flags, .. } if is_thread(*flags) => {}
@@ -48,7 +48,7 @@ impl Guest {
         }
     }
 
-    /// For all threads of a process.
+    /// Closes the gates of all threads of a process until the channel has fallen back.
     pub(in crate::guest) fn close_gates_of(&mut self, pid: u32, way: WayId) {
         let threads = self
             .threads
@@ -59,7 +59,7 @@ impl Guest {
         }
     }
 
-    /// Folds these ways before home hears of the thread again.
+    /// Makes these channels fall back, and holds the thread's messages to home until they have.
     pub(super) fn close_gate(&mut self, tid: u32, ways: Vec<WayId>, tells_others: bool) {
         ways.iter().for_each(|id| self.direct.ways.fold(*id));
         let barrier = if tells_others { self.direct.ways.barrier(None) } else { Vec::new() };

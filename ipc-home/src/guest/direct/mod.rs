@@ -1,5 +1,5 @@
-//! Calls on [direct ways](crate::ways), which are answered here. The body has no descriptor for them: it waits in its trap as it does
-//! for home.
+//! Serves calls on [direct channels](crate::ways) on the guest. The body has no descriptor for a channel: its thread
+//! waits in the seccomp notification, as it does for a forwarded call.
 
 mod demand;
 mod gate;
@@ -32,46 +32,47 @@ use crate::syscall::rest::limit_ms;
 use crate::ways::protocol::WayId;
 use crate::ways::{Probe, Ways};
 
-/// A family's part in it.
+/// The direct channel state of one family.
 #[derive(Debug)]
 pub(super) struct Direct {
     ways: Ways,
     demand: demand::Demand,
-    /// Threads that wait for a way, and when each is looked at again in any case.
+    /// Threads that wait for a channel, each with an optional time at which to retry regardless.
     waiters: BTreeMap<u32, Option<Instant>>,
     gates: BTreeMap<u32, gate::Gate>,
-    /// Threads whose calls home was asked to give back.
+    /// Threads whose forwarded calls home was asked to interrupt, so that they can continue on a channel.
     pub(super) recalled: BTreeSet<u32>,
     ticked: Instant,
-    /// Of the thread that was last answered here.
+    /// Seccomp listener of the thread whose call was last completed on a channel.
     listener: Option<Rc<OwnedFd>>,
 }
 
-/// How far a call is that waits here.
+/// The progress of a call that is waiting on the guest.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// It would have slept in the kernel, too: a signal interrupts it.
+    /// The call would have blocked in the kernel too, so a signal interrupts it.
     has_slept: bool,
-    /// For what the family had written when it began.
+    /// Probes that confirm delivery of everything the family had written when the call started.
     barrier: Option<Vec<Probe>>,
-    /// For the room that it has missed.
+    /// Probes that fetch the current free space of channels that appeared full.
     probes: Option<Vec<Probe>>,
-    /// Those of a stalled way: the call ends when home has noted that, or is made there if it came too late.
+    /// The call has changed the epoll watches of a stalled channel. It completes when home has recorded the change, or
+    /// runs at home if the change came too late.
     has_changed_watches: bool,
     question: Option<Question>,
     reply: Option<Reply>,
 }
 
-/// What comes of trying a call.
+/// The result of one attempt to serve a call.
 enum Outcome {
     Done(i64),
-    /// It waits for the other program, at most until then.
+    /// The call blocks waiting for the peer program, at most until this time.
     Sleeps(Option<Instant>),
-    /// It waits for a warden.
+    /// The call waits for a reply from a warden.
     Pending,
-    /// It waits for this page.
+    /// The call waits for this page to be fetched.
     Missing(u64),
-    /// Home makes it, once these ways are folded.
+    /// The call must run at home, once these channels have fallen back.
     Home(Vec<WayId>),
 }
 
@@ -88,24 +89,25 @@ impl Direct {
         }
     }
 
-    /// Whether something is here that would not follow the family.
+    /// Returns whether there is any channel state that cannot migrate with the family.
     pub(super) fn is_busy(&self) -> bool {
         !(self.ways.is_empty() && self.gates.is_empty() && self.waiters.is_empty())
     }
 }
 
 impl Guest {
-    /// The family's ways. [`Guest::proceed`] has to follow whatever they are told.
+    /// Returns the family's direct channels. Call [`Guest::poll_channels`] after changing them.
     pub fn ways(&mut self) -> &mut Ways {
         &mut self.direct.ways
     }
 
-    /// Where the next call of a thread will come that a way has just answered.
+    /// Takes the seccomp listener of the thread whose call a channel has just completed. That thread's next call will
+    /// arrive there.
     pub fn take_answered(&mut self) -> Option<Rc<OwnedFd>> {
         self.direct.listener.take()
     }
 
-    /// Goes on with all that has waited for a way, and returns when to do so again if nothing happens.
+    /// Retries everything that is waiting for a channel. Returns when to call again if nothing else happens.
     pub fn proceed(&mut self, now: Instant) -> Option<Instant> {
         if self.direct.ways.is_at_rest() && !self.direct.is_busy() {
             return None;
@@ -134,7 +136,7 @@ impl Guest {
         self.stand(tid, next);
     }
 
-    /// Takes a call that home would make to a way, or home.
+    /// Routes a call that would normally be forwarded: serves it on a direct channel or sends it home.
     pub(super) fn route(&mut self, tid: u32, task: Running, mut call: Waiting) -> Standing {
         let Some(pid) = self.threads.get(&tid).map(|thread| thread.pid) else { return Standing::Lost };
         let (mut progress, has_waited) = match std::mem::replace(&mut call.kind, Kind::Gathering(0)) {
@@ -191,7 +193,7 @@ impl Guest {
         let Some(process) = self.processes.get(&pid) else { return Outcome::Pending };
         let (view, ways) = (View::of(process), &mut self.direct.ways);
         let outcome = match Usage::of(ways, pid, (call.nr, &call.args), &view) {
-            // Home may have made it before the last move.
+            // Home may have executed the call before the last migration.
             usage if call.is_open => Outcome::Home(usage.ways()),
             Usage::Transfer(transfer) => transfer.attempt(ways, &view, &mut call.moved, progress),
             Usage::Control(control) => control.attempt(ways, progress),
@@ -202,13 +204,13 @@ impl Guest {
     }
 }
 
-/// When the time of a call is up.
+/// Returns when the call's timeout expires.
 fn deadline(call: &Waiting) -> Option<Instant> {
     let whole = Duration::from_millis(limit_ms(call.nr.into(), &call.args)?);
     call.began.checked_add(if let Rest::Left(ns) = call.rest { Duration::from_nanos(ns) } else { whole })
 }
 
-/// The result of a call before whose end a handler is to run.
+/// Returns the result of a call that a signal handler interrupts.
 fn interrupted(call: &Waiting, has_slept: bool) -> i64 {
     match () {
         () if call.moved > 0 => call.moved.cast_signed(),

@@ -1,4 +1,5 @@
-//! `poll` and level-triggered epoll over ways and descriptors at home together. Home is [asked](super::question) about its own.
+//! `poll` and level-triggered epoll over a mix of direct channels and descriptors at home. Home is
+//! [queried](super::question) about its descriptors.
 
 use std::time::Instant;
 
@@ -13,17 +14,18 @@ use crate::ways::{Phase, Way, Ways};
 
 pub(super) struct Poll {
     pub(super) ways: Vec<WayId>,
-    /// What it waits for at home: an epoll instance is readable while it has events.
+    /// The descriptors to poll at home. An epoll instance is polled as one descriptor, which is readable while it has
+    /// events.
     pub(super) at_home: Vec<Entry>,
-    /// Where its events go.
+    /// Address of the program's buffer for the events.
     pub(super) addr: u64,
     pub(super) form: Form,
 }
 
 pub(super) enum Form {
-    /// The program's entries, each with its way.
+    /// A `poll`: the program's entries, each with its channel if it has one.
     Array(Vec<(Entry, Option<WayId>)>),
-    /// With room for so many events.
+    /// An `epoll_wait`: the epoll instance and the maximum number of events.
     Epoll(Descriptor, usize),
 }
 
@@ -52,7 +54,7 @@ impl Poll {
         is_usual.then_some(Usage::Poll(Poll { ways, at_home, addr: args[1], form: Form::Epoll(epoll, room) }))
     }
 
-    /// The events that it wants of each way.
+    /// Returns the requested events for each channel.
     fn wanted<'a>(&self, ways: &'a Ways) -> Vec<(&'a Way, u16)> {
         match &self.form {
             Form::Array(entries) => {
@@ -107,7 +109,7 @@ impl Guest {
         }
     }
 
-    /// Gives the program the events of both.
+    /// Writes the events of the channels and of home to the program's buffer.
     fn end_poll(&mut self, tid: u32, poll: &Poll, home: &Reply) -> Outcome {
         let (ways, mut count, mut bytes) = (&self.direct.ways, home.count, Vec::new());
         let Some(thread) = self.threads.get_mut(&tid) else { return Outcome::Pending };
@@ -125,7 +127,7 @@ impl Guest {
             Form::Epoll(epoll, room) => {
                 let all = watches(ways, *epoll).map(|(way, watch)| (watch, way.ready(watch.events)));
                 let mut ready: Vec<_> = all.filter(|(_, events)| *events != 0).collect();
-                // In turns, as the kernel does where there is no room for all.
+                // Round-robin, as the kernel does when not all events fit.
                 ready.sort_by_key(|(watch, _)| (watch.fd <= thread.sight.last_fd, watch.fd));
                 addr += (count * EVENT_BYTES) as u64;
                 for (watch, events) in ready.into_iter().take(room.saturating_sub(count)) {
@@ -142,7 +144,7 @@ impl Guest {
     }
 }
 
-/// An `epoll_ctl` about a way.
+/// An `epoll_ctl` call on a direct channel.
 pub(super) struct Control {
     pub(super) way: WayId,
     operation: i32,

@@ -1,7 +1,7 @@
-//! Asking home about its part of a `poll` or `epoll_wait`, as seldom as a program cannot tell.
+//! Queries home for its part of a `poll` or `epoll_wait`, as rarely as possible without the program noticing.
 //!
-//! That nothing is ready at home is believed for a moment, unless the family has heard from there since, itself or through a way.
-//! No call comes back empty on that belief.
+//! A reply that nothing is ready at home is cached briefly, until the family receives anything from home, directly or
+//! through a channel. No call returns an empty result based on that cache.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::guest::state::{Kind, Standing, Waiting};
 use crate::protocol::{FromBody, Issue};
 use crate::syscall::marshal::{Filled, Fixup, Output, Place, Request, Scatter, When, gather};
 
-/// A `pollfd` without its result.
+/// A `pollfd` without `revents`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) fd: i32,
@@ -33,42 +33,43 @@ impl Entry {
     }
 }
 
-/// A call of ours that the thread's shadow is making.
+/// A query in progress: a call that the guest warden has made the shadow thread execute.
 #[derive(Debug)]
 pub(super) struct Question {
     entries: Vec<Entry>,
     waits: bool,
     hearsay: u64,
     asked_at: Instant,
-    /// Of an `epoll_wait`. That takes its events away, so unlike a `poll` it cannot be withdrawn, and never waits.
+    /// The output buffers, if the query is an `epoll_wait`. That consumes its events, so unlike a `poll` it cannot be
+    /// cancelled and never blocks.
     scatter: Option<Scatter>,
 }
 
-/// What home has ready.
+/// Home's reply to a query.
 #[derive(Debug, Default)]
 pub(super) struct Reply {
     entries: Vec<Entry>,
     pub(super) count: usize,
-    /// For each entry of a `poll`. Those of an `epoll_wait` are in the program's memory.
+    /// The `revents` of each `poll` entry. The events of an `epoll_wait` are already in the program's memory.
     pub(super) events: Vec<u16>,
     has_failed: bool,
 }
 
-/// What a thread remembers from one poll to the next.
+/// State that a thread keeps between polls.
 #[derive(Debug, Default)]
 pub(in crate::guest) struct Sight {
-    /// None of these was ready, by this hearsay and until then.
+    /// Entries that were not ready at home, with the activity counter at that time and the expiry of this result.
     quiet: Option<(Vec<Entry>, u64, Instant)>,
-    /// Something was ready lately: until then home is asked each time.
+    /// Something was ready at home recently, so home is queried on every call until this time.
     busy_until: Option<Instant>,
-    /// Whether home gets the odd place among the events.
+    /// Whether home gets the extra slot when an odd number of events is split between home and the channels.
     is_homes_turn: bool,
-    /// Of the last event of a way.
+    /// Descriptor of the last reported channel event, for round-robin order.
     pub(super) last_fd: i32,
 }
 
 impl Reply {
-    /// The number of events that home's kernel has given away, if it has.
+    /// Returns the number of epoll events that the query has consumed at home, if any.
     pub(super) fn taken(&self) -> Option<i64> {
         (self.count > 0 && self.events.is_empty()).then_some((self.count as u64).cast_signed())
     }
@@ -85,7 +86,8 @@ impl Progress {
 }
 
 impl Guest {
-    /// Home's part of the result, or what the call does until there is one. It `is_over` if a way `is_ready` or its time is up.
+    /// Returns home's part of the result, or the outcome for the call while it waits for that. `should_return` is set
+    /// if a channel `is_ready` or the timeout has expired.
     pub(super) fn consult_home(
         &mut self,
         tid: u32,
@@ -160,7 +162,7 @@ impl Guest {
         Err(asleep(None))
     }
 
-    /// Takes a question back without waiting: its answer will have a number that is past.
+    /// Cancels a query without waiting. Its reply is ignored, because its sequence number will be stale.
     pub(super) fn withdraw(&mut self, tid: u32, progress: &mut Progress) {
         progress.reply = None;
         if let (Some(_), Some(thread)) = (progress.question.take(), self.threads.get_mut(&tid)) {
@@ -170,7 +172,7 @@ impl Guest {
         }
     }
 
-    /// Takes in an answer of home's, if it is that to a question.
+    /// Handles a reply from home if it belongs to a query, and returns whether it did.
     pub(in crate::guest) fn replied(&mut self, tid: u32, result: i64, tail: &[u8]) -> bool {
         let Some(thread) = self.threads.get_mut(&tid) else { return false };
         let Standing::Waiting(_, Waiting { kind: Kind::Direct(progress), .. }) = &mut thread.standing else {
@@ -222,10 +224,11 @@ fn poll_request(entries: &[Entry], waits: bool) -> Request {
     }
 }
 
-/// Before each output of a reply.
+/// Size of the length prefix of each output in a reply.
 const LENGTH_BYTES: usize = 4;
 
-/// Its answer is believed for so many times what a question has taken. By so much the first event at home may come late.
+/// A "not ready" reply is cached for this multiple of the query's round-trip time. The first event at home can be
+/// delayed by that much.
 const QUIET_BY_QUESTION: u32 = 20;
 const QUIET_MAX: Duration = Duration::from_millis(10);
 

@@ -1,4 +1,5 @@
-//! Before a way opens, the calls that wait for it at home are interrupted there, and go on here.
+//! Before a direct channel opens, calls that are blocked on its descriptor at home are interrupted and continued on the
+//! guest.
 
 use bytes::Bytes;
 use migration::sys::ptrace::RESTART_ALWAYS;
@@ -44,7 +45,7 @@ impl Guest {
         recalling.into_iter().filter(|id| !awaited.contains(id)).for_each(|id| self.direct.ways.recalled(id));
     }
 
-    /// Of the call that home may be making for a thread.
+    /// Returns how the call that home may be executing for this thread uses the channels.
     fn usage_at_home(&self, thread: &Thread) -> Option<Usage> {
         let (ways, process) = (&self.direct.ways, self.processes.get(&thread.pid)?);
         let usage = |nr, args| Usage::of(ways, thread.pid, (nr, args), &View::of(process));
@@ -54,7 +55,7 @@ impl Guest {
             _ if copies_or_closes || process.ending || self.freezing => {
                 Some(Usage::Other(ways_of(ways, thread.pid, |_| true)))
             }
-            // Only home knows how far these are.
+            // Only home knows the progress of these calls.
             Standing::Waiting(_, call) if call.is_open || call.rest == Rest::AtHome => {
                 Some(Usage::Other(usage(call.nr, &call.args).ways()))
             }
@@ -65,7 +66,8 @@ impl Guest {
         }
     }
 
-    /// Whether home's result is not the program's, since it was we who have interrupted the call: then it is to be routed anew.
+    /// Returns whether the result comes from our own interruption of the call. The call must then be routed again
+    /// instead of returning to the program.
     pub(in crate::guest) fn is_given_back(&mut self, tid: u32, call: &mut Waiting, result: i64) -> bool {
         if !self.direct.recalled.remove(&tid) {
             return false;

@@ -1,4 +1,5 @@
-//! Reads and writes on a way. No error but EAGAIN is made here: whatever is unusual is left to home's kernel.
+//! Reads and writes on a direct channel. The only error produced here is EAGAIN; every unusual case is left to home's
+//! kernel.
 
 use libc::{MSG_CMSG_CLOEXEC, MSG_DONTWAIT, MSG_NOSIGNAL, MSG_PEEK, MSG_TRUNC};
 
@@ -26,12 +27,12 @@ pub(super) fn direction(nr: u32) -> Option<Direction> {
     }
 }
 
-/// The arguments of any of these calls.
+/// The decoded arguments of a read, write, send or receive call.
 pub(super) struct Buffers {
     segments: Vec<Segment>,
-    /// None for the calls that pipes have, too.
+    /// The `MSG_*` flags; `None` for the calls that also work on pipes.
     flags: Option<i32>,
-    /// The `msghdr` of a `recvmsg`, and its room for the sender's address.
+    /// Address of the `msghdr` of a `recvmsg`, and its buffer for the sender's address.
     header: Option<(u64, Segment)>,
 }
 
@@ -63,7 +64,8 @@ impl Buffers {
         self.flags.is_some_and(|flags| flags & flag != 0)
     }
 
-    /// The pieces of so many bytes behind the first `skip`: where each lies in the body, and among these bytes.
+    /// Splits `bytes` bytes after offset `skip` into pieces. Yields each piece's address in the body and its range
+    /// within those bytes.
     fn pieces(&self, skip: u64, bytes: usize) -> impl Iterator<Item = (u64, std::ops::Range<usize>)> {
         vector::cut(&self.segments, skip, bytes as u64).into_iter().scan(0, |end, Segment { addr, len }| {
             let start = std::mem::replace(end, *end + size(len));
@@ -104,7 +106,7 @@ impl Transfer {
         is_usual.then_some(Transfer { way: id, direction, buffers, blocks })
     }
 
-    /// `moved` counts the bytes of a write that are behind it.
+    /// Tries the transfer. `moved` counts the bytes that a write has already transferred.
     pub(super) fn attempt(
         &self,
         ways: &mut Ways,
@@ -186,9 +188,9 @@ fn size(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// Of one call; from 2 GiB on the kernel shortens it.
+/// Maximum size of one call. From 2 GiB on, the kernel would shorten it.
 const BYTES_MAX: u64 = 1 << 30;
 
-// In a `msghdr`; its flags follow the second.
+// Offsets of `msg_namelen` and `msg_controllen` in a `msghdr`. `msg_flags` follows the latter.
 const NAME_BYTES_AT: u64 = 8;
 const CONTROL_BYTES_AT: u64 = 40;

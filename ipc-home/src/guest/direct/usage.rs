@@ -1,4 +1,5 @@
-//! What a call has to do with the family's ways. One that is not known here folds each way that it names.
+//! Classifies how a call uses the family's direct channels. An unsupported call makes every channel that it refers to
+//! fall back.
 
 use super::polling::{Control, Poll};
 use super::transfer::Transfer;
@@ -14,7 +15,7 @@ pub(super) enum Usage {
     Transfer(Transfer),
     Poll(Poll),
     Control(Control),
-    /// Only home can make it, and these are in its way.
+    /// The call must run at home, and these channels must fall back first.
     Other(Vec<WayId>),
 }
 
@@ -81,7 +82,7 @@ fn in_the_way(ways: &Ways, pid: u32, (nr, args): (u32, &[u64; 6]), memory: &impl
     }
 }
 
-/// Those of which a process has such a descriptor, or an epoll instance under such a number.
+/// Returns the channels for which a process has a matching descriptor, or that a matching epoll descriptor watches.
 pub(super) fn ways_of(ways: &Ways, pid: u32, is_meant: impl Fn(i32) -> bool) -> Vec<WayId> {
     let meant = ways.iter().filter(|(_, way)| {
         let mut descriptors = way.end.holders.iter().map(|(descriptor, _)| descriptor).chain(&way.end.epolls);
@@ -90,8 +91,8 @@ pub(super) fn ways_of(ways: &Ways, pid: u32, is_meant: impl Fn(i32) -> bool) -> 
     meant.map(|(id, _)| id).collect()
 }
 
-/// Whether another program may learn from a call how far this one is. Reading is not taken for that: a stage that reads a file
-/// would wait for each of its writes.
+/// Returns whether another program could observe this one's progress through the call. Reads are excluded, or a
+/// pipeline stage that reads a file would wait for each of its writes to be delivered.
 pub(super) fn tells_others(nr: u32) -> bool {
     is_lasting(nr.into()) && !matches!(i64::from(nr), libc::SYS_read | libc::SYS_readv)
 }

@@ -4,11 +4,11 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Instruction {
-    /// Operation.
+    /// Opcode.
     pub code: u16,
-    /// Instructions to skip if a comparison holds.
+    /// Number of instructions to skip if the comparison is true.
     pub jt: u8,
-    /// Instructions to skip if it does not.
+    /// Number of instructions to skip if the comparison is false.
     pub jf: u8,
     /// Operand.
     pub k: u32,
@@ -90,10 +90,10 @@ pub(super) const fn keep(mask: u32) -> Instruction {
     Instruction { code: AND_K, jt: 0, jf: 0, k: mask }
 }
 
-/// In a leaf of [`by_range`]: goes on behind the whole tree, once [`land`] has seen the code.
+/// Placeholder for a leaf of [`range_search`]. [`resolve_exits`] turns it into a jump past the whole tree.
 pub(super) const LEAVE: Instruction = skip(u32::MAX);
 
-/// Lets every [`LEAVE`] jump to the instruction behind the code.
+/// Patches every [`EXIT_TREE`] to jump to the first instruction after `code`.
 pub(super) fn land(mut code: Vec<Instruction>) -> Vec<Instruction> {
     let end = length(&code);
     for (at, instruction) in (0..).zip(&mut code) {
@@ -104,8 +104,8 @@ pub(super) fn land(mut code: Vec<Instruction>) -> Vec<Instruction> {
     code
 }
 
-/// A balanced search for the run that holds the accumulator; each run is its first number and what its leaf is made
-/// of, the last run has no end.
+/// Generates a binary search for the run that contains the accumulator. Each run is given as its first number and the
+/// input for `leaf`. The last run is unbounded.
 pub(super) fn by_range<T: Copy>(
     runs: &[(u32, T)],
     leaf: impl Fn(T) -> Vec<Instruction> + Copy,

@@ -14,7 +14,8 @@ fn call(nr: u32, args: [u64; 6]) -> Call {
     Call { nr, arch: AUDIT_ARCH_X86_64, args }
 }
 
-/// Runs the filter as the kernel does; also says whether anything but number and architecture was read.
+/// Interprets the filter like the kernel. Also returns whether it read anything besides the call number and
+/// architecture.
 fn run(code: &[Instruction], call: &Call) -> (u32, bool) {
     let word = |offset: u32| match offset {
         0 => call.nr,
@@ -24,7 +25,7 @@ fn run(code: &[Instruction], call: &Call) -> (u32, bool) {
             let half = if offset.is_multiple_of(8) { arg } else { arg >> 32 };
             u32::try_from(half & u64::from(u32::MAX)).unwrap()
         }
-        _ => panic!("offset {offset}: where a call comes from must not matter"),
+        _ => panic!("filter read offset {offset}, but must not depend on the instruction pointer"),
     };
     let (mut a, mut at, mut read_more) = (0, 0, false);
     let (mut x, mut scratch) = (0, [0; 16]);
@@ -141,12 +142,12 @@ fn classify_agrees_with_the_filter() {
         for args in ARGUMENTS {
             let (action, _) = run(&code, &call(row.nr, args));
             match classify(row.nr, &args) {
-                // Its result is completed at the exit of the call.
+                // The call is traced so that its result can be adjusted at syscall exit.
                 Class::Local if row.class == Class::Special(Special::Usage) => {
                     assert_eq!(action, RET_TRACE | row.nr)
                 }
                 Class::Local => {
-                    // The warden answers local options of prctl and mbind itself, or lets them go on.
+                    // The warden either handles the local options of prctl and mbind itself or lets the call continue.
                     let own = row.class == Class::Special(Special::Prctl)
                         || row.class == Class::Special(Special::Policy) && action == RET_USER_NOTIF;
                     assert!(own || action == RET_ALLOW, "{}", row.name);
@@ -215,5 +216,5 @@ fn read_only_ranges_change_no_other_call() {
     }
 }
 
-/// The aim of the design for the surface that the guest's kernel shows to a body.
+/// Design limit on the number of guest kernel calls that a body can reach directly (the attack surface).
 const LOCAL_MAX: usize = 45;

@@ -1,4 +1,4 @@
-//! Arguments that are buffers: what goes home of each, and what comes back.
+//! Marshals buffer arguments: which bytes are sent home, and which are sent back.
 
 use super::PAYLOAD_BYTES;
 use super::gather::{Gather, GatherError};
@@ -15,7 +15,7 @@ use crate::syscall::rest;
 use crate::syscall::vocabulary::Len;
 
 impl<M: Memory> Gather<'_, M> {
-    /// Bytes that the kernel reads.
+    /// Gathers a buffer that the kernel reads.
     pub(super) fn input(&mut self, i: usize, addr: u64, len: Len) -> Result<(), GatherError> {
         let (skip, bytes) = self.length(i, len)?;
         let from = Segment { addr: addr.wrapping_add(skip), len: bytes as u64 };
@@ -41,7 +41,7 @@ impl<M: Memory> Gather<'_, M> {
         Ok(())
     }
 
-    /// Bytes that the kernel writes.
+    /// Reserves space for a buffer that the kernel writes.
     pub(super) fn output(&mut self, i: usize, addr: u64, len: Len) -> Result<(), GatherError> {
         if let Len::Arg(count) = len
             && self.asks_beyond(addr, count)
@@ -90,7 +90,8 @@ impl<M: Memory> Gather<'_, M> {
             }
         };
         let room = vector::room(self.memory, &[to])?;
-        // What fills only a part is there after a call that fails, but that one must have done nothing else.
+        // A partial write is visible even if the call fails, which is acceptable only for calls without other side
+        // effects.
         let needs_all =
             filled == Filled::Whole && at_home(self.nr).is_none_or(|call| call.repeat == Repeat::Once);
         if to.len > 0 && (room == 0 || needs_all && room < to.len) {
@@ -116,11 +117,11 @@ impl<M: Memory> Gather<'_, M> {
         Ok(())
     }
 
-    /// Bytes that the kernel reads and may write.
+    /// Gathers a buffer that the kernel reads and may write.
     pub(super) fn in_out(&mut self, i: usize, addr: u64, len: Len, when: When) -> Result<(), GatherError> {
         let (_, mut bytes) = self.length(i, len)?;
         if let Len::Bits(count) = len {
-            // The kernel looks at no more than the process can have descriptors, which may be far less.
+            // The kernel reads only as many bits as the process's descriptor table has entries, which may be far fewer.
             let usable = read_usable(self.memory, addr, &mut vec![0; bytes])?;
             if usable < bytes.min(WORD_BYTES) {
                 return Err(Fault { addr }.into());
@@ -131,7 +132,7 @@ impl<M: Memory> Gather<'_, M> {
             self.args[count] = self.args[count].min(bytes as u64 * 8);
         }
         let to = Segment { addr, len: bytes as u64 };
-        // The events of `poll` are written back even if a signal ends it.
+        // `poll` writes its events back even if a signal interrupts it.
         let is_written = when == When::Always || matches!(len, Len::Items(..));
         if is_beyond(addr, to.len) || is_written && vector::room(self.memory, &[to])? < to.len {
             return Err(Fault { addr }.into());
@@ -152,13 +153,14 @@ impl<M: Memory> Gather<'_, M> {
         }
     }
 
-    /// A timeout that sinks; the kernel ignores it when it cannot write the rest.
+    /// Gathers a timeout that the kernel updates with the remaining time. The kernel ignores a fault while writing it
+    /// back.
     pub(super) fn timeout(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
         self.exchange(i, addr, TIMESPEC_BYTES, When::Always)?.1.ignore_faults();
         Ok(())
     }
 
-    /// The rest of an interrupted sleep.
+    /// Reserves space for the remaining time of an interrupted sleep.
     pub(super) fn remaining(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
         let to = vec![Segment { addr, len: TIMESPEC_BYTES as u64 }];
         if vector::room(self.memory, &to)? == 0 {
@@ -184,7 +186,7 @@ impl<M: Memory> Gather<'_, M> {
         Ok((spot, self.layout.output(spot, to, Filled::Whole, when)))
     }
 
-    /// An iovec array, to send from or to receive into.
+    /// Gathers an iovec array for sending or receiving.
     pub(super) fn vector(
         &mut self,
         i: usize,
@@ -209,7 +211,7 @@ impl<M: Memory> Gather<'_, M> {
         Ok(())
     }
 
-    /// The last argument of `pselect6`.
+    /// Gathers the last argument of `pselect6`: a pointer to a signal set, and the set's size.
     pub(super) fn sigset_pair(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
         let (set, size) = (read_u64(self.memory, addr)?, read_u64(self.memory, addr.wrapping_add(8))?);
         let mut pair = [0; 16];
@@ -223,13 +225,13 @@ impl<M: Memory> Gather<'_, M> {
     }
 }
 
-/// The largest array of a `poll` that is kept at the program's address: 512 descriptors.
+/// Size of the largest `poll` array that is anchored at the program's own address (512 descriptors).
 const ANCHOR_BYTES_MAX: usize = 4096;
 
 const TIMESPEC_BYTES: usize = 16;
 const SIGSET_BYTES: usize = 8;
 
-/// A `struct epoll_event`, of which the kernel does not take as many as an `int` can count.
+/// Size of `struct epoll_event`. The kernel rejects arrays whose total size would overflow an `int`.
 const EVENT_BYTES: u32 = 12;
 
 const WORD_BYTES: usize = 8;

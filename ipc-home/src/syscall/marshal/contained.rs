@@ -1,8 +1,8 @@
-//! Whether the kernel, executing a call, touches no memory but the caller's own slot.
+//! Checks that executing a call makes the kernel touch no memory outside the calling thread's slot.
 //!
-//! Usually a guest may point where it likes: it can only hurt its own program. Where a program may do less than its
-//! user, that is not so any more: with its pointers one thread could change the path for which another one's call has
-//! just been allowed, or what homing itself keeps in the deputy. Everything that gathering makes is contained.
+//! Normally a guest may pass any pointer, because it can only harm its own program. A confined program has fewer
+//! permissions than its user, so this no longer applies: one thread could overwrite a path that was just approved for
+//! another thread's call, or homing's own data in the deputy. Every request produced by gathering passes this check.
 
 use std::ops::Range;
 
@@ -12,7 +12,7 @@ use super::vector::IOVECS_MAX;
 use crate::syscall::classify::arguments;
 use crate::syscall::vocabulary::{Arg, Len, Row};
 
-/// A call that is about to be executed, and the slot that it has.
+/// A call whose pointers have been verified to stay inside its slot.
 #[derive(Debug)]
 pub struct Contained<'p> {
     placed: &'p mut Placed,
@@ -20,7 +20,7 @@ pub struct Contained<'p> {
 }
 
 impl<'p> Contained<'p> {
-    /// Looks at every pointer of a call; none if one leads out of the slot.
+    /// Checks every pointer of a call. Returns `None` if one points outside the slot.
     #[must_use]
     pub fn check(nr: u32, placed: &'p mut Placed, slot: Range<u64>) -> Option<Contained<'p>> {
         let kinds = arguments(nr, &placed.args)?;
@@ -29,13 +29,13 @@ impl<'p> Contained<'p> {
         all.then_some(contained)
     }
 
-    /// The arguments.
+    /// Returns the call's arguments.
     #[must_use]
     pub fn args(&self) -> &[u64; 6] {
         &self.placed.args
     }
 
-    /// The string that argument `i` points to; none if that is null, or if it has no end.
+    /// Returns the string that argument `i` points to, or `None` if the pointer is null or the string is unterminated.
     #[must_use]
     pub fn text(&self, i: usize) -> Option<&[u8]> {
         let text = self.image(self.placed.args[i])?;
@@ -43,7 +43,7 @@ impl<'p> Contained<'p> {
         Some(&text[..end])
     }
 
-    /// Lets argument `i` point to another string; false if the slot has no room for it.
+    /// Points argument `i` to a new string. Returns false if the string does not fit in the slot.
     pub fn set_text(&mut self, i: usize, text: &[u8]) -> bool {
         let start = self.placed.used_bytes();
         let end = start + text.len() + 1;
@@ -57,7 +57,8 @@ impl<'p> Contained<'p> {
         true
     }
 
-    /// Whether a call that sends names an address in argument `i`. Without one it reaches the other end of its socket.
+    /// Returns whether a send call specifies a destination address in argument `i`. Without one, it sends to the
+    /// socket's peer.
     #[must_use]
     pub fn names_somebody(&self, row: &Row, i: usize) -> bool {
         let args = &self.placed.args;
@@ -77,7 +78,7 @@ impl<'p> Contained<'p> {
         }
         match kind {
             Arg::Val | Arg::Fd | Arg::Millis | Arg::ByCommand => true,
-            // What is only read can do no harm wherever it is, as long as nobody relies on it.
+            // Memory that the kernel only reads is harmless anywhere, as long as no check relies on its content.
             Arg::Path
             | Arg::Text
             | Arg::Cut(_)
@@ -103,7 +104,7 @@ impl<'p> Contained<'p> {
         }
     }
 
-    /// The most that the kernel writes to a buffer.
+    /// Returns the maximum number of bytes that the kernel writes to a buffer.
     fn length(&self, addr: u64, len: Len) -> Option<u64> {
         let args = &self.placed.args;
         let low = |i: usize| args[i] & u64::from(u32::MAX);
@@ -121,7 +122,7 @@ impl<'p> Contained<'p> {
         })
     }
 
-    /// A `struct msghdr` to receive into: address, vector and control messages.
+    /// Checks a `struct msghdr` for receiving, including its address, iovecs and control messages.
     fn message(&self, header: u64) -> bool {
         let word = |at| self.word(header.wrapping_add(at));
         let buffer = |addr: Option<u64>, len: Option<u64>| match (addr, len) {
@@ -148,7 +149,7 @@ impl<'p> Contained<'p> {
             || self.slot.start <= addr && addr.checked_add(len).is_some_and(|end| end <= self.slot.end)
     }
 
-    /// What was laid into the slot from this address on.
+    /// Returns the slot's input bytes starting at `addr`.
     fn image(&self, addr: u64) -> Option<&[u8]> {
         let offset = usize::try_from(addr.checked_sub(self.slot.start)?).ok()?;
         self.placed.bytes.get(offset..)

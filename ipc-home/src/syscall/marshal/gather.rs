@@ -1,4 +1,4 @@
-//! The guest side before the call: one pass over the arguments, each handled as its kind says.
+//! Gathers a call at the guest, in one pass that marshals each argument according to its kind.
 
 use super::layout::{Layout, Spot};
 use super::memory::{Fault, Memory, Watched};
@@ -14,31 +14,32 @@ use crate::syscall::{describe, name};
 /// A gathered call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// What home needs.
+    /// The request to send home.
     pub request: Request,
-    /// The raw tail of the request.
+    /// The input bytes, sent as the frame's tail.
     pub image: Vec<u8>,
-    /// Where the outputs go.
+    /// Destinations of the outputs in the body's memory.
     pub scatter: Scatter,
     /// Set if this is one piece of a larger call.
     pub split: Option<Split>,
-    /// Set if the call may not end as the program's own would. It is then the nearest that can be had away from home.
+    /// Set if the result may differ from that of a native call. The request is then the closest approximation possible
+    /// away from home.
     pub inexact: Option<Inexact>,
 }
 
 /// Why a gathered call may differ from the program's own. Arguments count from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Inexact {
-    /// This argument does not fit the slot.
+    /// The argument with this index does not fit in the slot.
     TooLarge(usize),
-    /// The memory of this argument can be used in part, and only the kernel knows how far it gets there.
+    /// Only part of this argument's memory is accessible, and only the kernel knows how much of it the call would use.
     EndsEarly(usize),
     /// The operand of a command is guessed from its number.
     Guessed,
 }
 
 impl Inexact {
-    /// Names the call and the argument, for users.
+    /// Returns a user-facing description of the call and the argument.
     #[must_use]
     pub fn describe(self, nr: u32, args: &[u64; 6]) -> String {
         match self {
@@ -51,38 +52,38 @@ impl Inexact {
     }
 }
 
-/// Why a call, or one of its arguments, is not sent.
+/// The reason why a call, or one of its arguments, cannot be forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GatherError {
-    /// The table refuses this call, or this command of it, with an errno.
-    #[error("the call is refused with errno {0}")]
+    /// The system call table refuses this call or command with this errno.
+    #[error("the system call is refused with errno {0}")]
     Refused(i32),
-    /// The call does not run at home as it stands; its handler, or the filter, should have taken it.
-    #[error("the call is not one that is sent to home")]
+    /// The call cannot be forwarded unchanged. Its handler or the seccomp filter should have dealt with it.
+    #[error("the system call cannot be forwarded to the home node")]
     NotForwarded,
-    /// The program's memory is not there.
-    #[error("a buffer of the call cannot be read")]
+    /// The program passed inaccessible memory.
+    #[error("cannot read a buffer of the system call")]
     Fault(#[from] Fault),
-    /// A message does not fit the slot, and must not be cut.
-    #[error("a message is longer than a slot")]
+    /// A message does not fit in the slot and must not be truncated.
+    #[error("the message is too long to forward to the home node")]
     MessageTooLong,
-    /// Control messages beyond the limit.
-    #[error("the control messages are longer than a slot takes")]
+    /// The control messages exceed the size limit.
+    #[error("the control messages are too long to forward to the home node")]
     ControlTooLong,
     /// The call's inputs do not fit the slot.
-    #[error("the inputs of the call are longer than a slot")]
+    #[error("the system call's input buffers are too large to forward to the home node")]
     TooLarge,
-    /// An array has more items than a slot takes; with its usual limits the kernel refuses so many, too.
-    #[error("an array is longer than a slot")]
+    /// An array has more items than fit in the slot. With default limits the kernel would reject it too.
+    #[error("an array argument has too many items to forward to the home node")]
     TooMany,
-    /// A count or length that the kernel refuses, too.
-    #[error("a count or length of the call is out of range")]
+    /// A count or length that the kernel would reject too.
+    #[error("a count or length argument is out of range")]
     Invalid,
 }
 
 impl GatherError {
-    /// Whether home's kernel might have made the call, had it been the program's own there: it is the way home that is too
-    /// narrow.
+    /// Returns whether the error is a limitation of forwarding, meaning that the call might have succeeded natively at
+    /// home.
     #[must_use]
     pub fn is_ours(self) -> bool {
         match self {
@@ -110,19 +111,19 @@ impl GatherError {
     }
 }
 
-/// Gathers a call.
+/// Reads a call's buffers from the body's memory and builds the request for home.
 ///
 /// # Errors
-/// [`GatherError`] if the call cannot succeed; the program gets its errno. Memory that the program cannot use is none, since
-/// home's kernel may find another error first.
+/// Returns [`GatherError`] if the call cannot succeed; the program gets its errno. Inaccessible memory is not an error
+/// here, because home's kernel may detect a different error first.
 pub fn gather(nr: u32, args: &[u64; 6], memory: &impl Memory) -> Result<Plan, GatherError> {
     gather_piece(nr, args, 0, memory)
 }
 
-/// Gathers the piece of a split call that follows its first `from` bytes; the arguments are the whole call's.
+/// Gathers the piece of a split call that starts at byte `from`. `args` are the arguments of the whole call.
 ///
 /// # Errors
-/// As [`gather`].
+/// Fails in the same cases as [`gather`].
 pub fn gather_piece(nr: u32, args: &[u64; 6], from: u64, memory: &impl Memory) -> Result<Plan, GatherError> {
     match classify(nr, args) {
         Class::ComesHome(errno) | Class::Refuse(errno) => return Err(GatherError::Refused(errno)),
@@ -149,16 +150,16 @@ pub fn gather_piece(nr: u32, args: &[u64; 6], from: u64, memory: &impl Memory) -
 }
 
 pub(super) struct Gather<'m, M> {
-    /// The call that home makes.
+    /// Number of the system call that home will execute.
     pub(super) nr: u32,
     pub(super) from: u64,
     pub(super) memory: &'m M,
     pub(super) layout: Layout,
-    /// What the program passed.
+    /// The arguments that the program passed.
     pub(super) given: &'m [u64; 6],
-    /// What home passes on.
+    /// The arguments that home passes to its kernel.
     pub(super) args: [u64; 6],
-    /// Length cells that were handled with the buffer they belong to.
+    /// Marks length arguments that were already handled together with their buffer.
     pub(super) handled: [bool; 6],
     pub(super) split: Option<Split>,
 }
@@ -188,7 +189,7 @@ impl<'m, M: Memory> Gather<'m, M> {
             Arg::In(len) => self.input(i, addr, len)?,
             Arg::Mask => self.input(i, addr, Len::Bytes(8))?,
             Arg::Out(len) => self.output(i, addr, len)?,
-            // The rest of its time is told only with a message.
+            // The kernel writes the remaining timeout back only if it received a message.
             Arg::InOut(len) if i64::from(self.nr) == libc::SYS_recvmmsg => {
                 self.in_out(i, addr, len, When::Beyond(0))?;
             }
@@ -210,20 +211,20 @@ impl<'m, M: Memory> Gather<'m, M> {
         Ok(())
     }
 
-    /// Puts bytes into the image and lets argument `i` point to them.
+    /// Appends bytes to the image and points argument `i` to them.
     pub(super) fn put(&mut self, i: usize, bytes: &[u8]) -> Result<Spot, GatherError> {
         let spot = Spot::Image(self.layout.put(bytes)?);
         self.point(i, spot);
         Ok(spot)
     }
 
-    /// Lets argument `i` point into the slot.
+    /// Points argument `i` to a position in the slot.
     pub(super) fn point(&mut self, i: usize, spot: Spot) {
         self.args[i] = 0;
-        self.layout.point(Place::Arg(u8::try_from(i).expect("a call has six arguments")), spot);
+        self.layout.point(Place::Arg(u8::try_from(i).expect("a system call has at most six arguments")), spot);
     }
 
-    /// Argument `i` as the `int` count it is.
+    /// Returns argument `i` as a non-negative `int` count.
     pub(super) fn count(&self, i: usize) -> Result<u64, GatherError> {
         let low = self.given[i] & u64::from(u32::MAX);
         if low > i32::MAX.unsigned_abs().into() { Err(GatherError::Invalid) } else { Ok(low) }

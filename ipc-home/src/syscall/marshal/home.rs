@@ -1,76 +1,76 @@
-//! The home side: fills the slot before the call and empties it after.
+//! The home side of marshalling: fills the slot before a call and collects the outputs afterwards.
 //!
-//! A request comes from the guest node and may be hostile. It can make the deputy's kernel read and write the
-//! deputy's own memory, as the program itself could; it cannot make the warden touch anything outside the slot, hold
-//! more memory than the slot, or execute a call that the table keeps from the deputy.
+//! Requests come from the guest node and may be malicious. A request can make the kernel read and write the deputy's
+//! own memory, as the program itself could. It cannot make the warden access anything outside the slot, allocate more
+//! than the slot's size, or execute a call that the table does not allow in the deputy.
 
 use super::request::{Anchor, FIXUPS_MAX, Filled, OUTPUTS_MAX, Output, Place, Request};
 use crate::syscall::classify::{classify, travels};
 
-/// A request that was checked, ready to run.
+/// A validated request that is ready to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placed {
     /// The arguments of the call.
     pub args: [u64; 6],
-    /// What to write at the start of the slot.
+    /// Bytes to write at the start of the slot.
     pub bytes: Vec<u8>,
     outputs: Vec<Output>,
-    /// What else must lie at the program's own address.
+    /// The part of the slot that must also appear at the program's own address.
     pub anchor: Option<Anchor>,
 }
 
-/// A request that home does not execute.
+/// The reason why home refuses to execute a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The table does not let this call run in the deputy.
-    #[error("call {nr} ({}) is not executed at home", crate::syscall::name(*nr))]
+    /// The system call table does not allow this call in the deputy.
+    #[error("system call {nr} ({}) may not be executed at home", crate::syscall::name(*nr))]
     NotForwarded {
-        /// The number.
+        /// The system call number.
         nr: u32,
     },
-    /// The call wants more room than the slot has.
-    #[error("the call wants {wanted} bytes of a slot of {slot}")]
+    /// The call needs more space than the slot has.
+    #[error("the call needs {wanted} bytes, but the argument buffer has only {slot}")]
     SlotTooSmall {
-        /// Bytes wanted.
+        /// Bytes that the call needs.
         wanted: u32,
-        /// Bytes there.
+        /// Size of the slot in bytes.
         slot: u32,
     },
-    /// The image is longer than the room the call declared.
-    #[error("the image has {len} bytes, the call declared {declared}")]
+    /// The image is longer than the size that the request declared.
+    #[error("the call's input has {len} bytes, but the request declared only {declared}")]
     ImageTooLong {
-        /// Bytes of the image.
+        /// Length of the image in bytes.
         len: usize,
         /// Bytes declared for image and outputs.
         declared: u32,
     },
     /// More pointers or outputs than any call has.
-    #[error("{count} pointers and outputs are more than any call has")]
+    #[error("the request has too many pointers or outputs ({count})")]
     TooMany {
-        /// The number of both together.
+        /// The larger of the two counts.
         count: usize,
     },
-    /// A pointer stands or points outside the slot.
-    #[error("pointer {index} stands or points outside the slot")]
+    /// A pointer is stored outside the slot or points outside it.
+    #[error("pointer {index} is stored or points outside the argument buffer")]
     FixupOutside {
-        /// Which fixup.
+        /// Index of the fixup.
         index: usize,
     },
-    /// What shall lie at the program's address is not in the slot.
-    #[error("the part that belongs at the program's own address reaches outside the slot")]
+    /// The anchored range is not inside the slot.
+    #[error("the range to mirror at the program's own address extends outside the argument buffer")]
     AnchorOutside,
     /// An output or its length lies outside the slot, or the outputs together are longer than it.
-    #[error("output {index} reaches outside the slot")]
+    #[error("output {index} extends outside the argument buffer")]
     OutputOutside {
-        /// Which output.
+        /// Index of the output.
         index: usize,
     },
 }
 
-/// Checks a request and sets its pointers for a slot of `slot_len` bytes at `slot_base` in the deputy.
+/// Validates a request and relocates its pointers for a slot of `slot_len` bytes at `slot_base` in the deputy.
 ///
 /// # Errors
-/// [`Refusal`] if the request is not one that gathering makes; nothing has happened then.
+/// Returns [`Refusal`], without side effects, if gathering could not have produced the request.
 pub fn place(request: Request, image: &[u8], slot_base: u64, slot_len: u32) -> Result<Placed, Refusal> {
     let Request { nr, mut args, fixups, slot_bytes, outputs, anchor } = request;
     if !travels(classify(nr, &args)) {
@@ -115,18 +115,20 @@ pub fn place(request: Request, image: &[u8], slot_base: u64, slot_len: u32) -> R
 }
 
 impl Placed {
-    /// Bytes of the slot that the call uses.
+    /// Returns how many bytes of the slot the call uses.
     pub(super) fn used_bytes(&self) -> usize {
         let ends = self.outputs.iter().map(|output| (output.offset + output.capacity) as usize);
         ends.fold(self.bytes.len(), usize::max)
     }
 
-    /// Takes the outputs of a finished call out of the slot: for each that is due, a `u32` length and the bytes.
+    /// Reads the outputs of a finished call from the slot. Each output that applies is encoded as a `u32` length
+    /// followed by its bytes.
     ///
-    /// `result` is what the kernel returned, also a restart code. `read` fills a buffer from an offset of the slot.
+    /// `result` is the kernel's return value, which may be a restart code. `read` fills a buffer from an offset in the
+    /// slot.
     ///
     /// # Errors
-    /// Whatever `read` returns.
+    /// Propagates errors from `read`.
     pub fn collect<E>(
         &self,
         result: i64,

@@ -1,4 +1,4 @@
-//! The `ioctl` commands that ask about network interfaces and have a pointer inside their structure (netdevice(7)).
+//! Marshals the network interface `ioctl` commands whose structure contains a pointer (see netdevice(7)).
 
 use super::PAYLOAD_BYTES;
 use super::gather::{Gather, GatherError};
@@ -10,7 +10,7 @@ use super::unusable::unusable;
 use super::vector::{self, Segment};
 
 impl<M: Memory> Gather<'_, M> {
-    /// A `struct ifconf`. Only its length is written back, and as much of the array as that says.
+    /// Gathers a `struct ifconf`. Only its length field and that many bytes of the array are written back.
     pub(super) fn interfaces(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
         let length = read_u32(self.memory, addr)?;
         let array = read_u64(self.memory, addr.wrapping_add(IFC_BUF.into()))?;
@@ -31,7 +31,8 @@ impl<M: Memory> Gather<'_, M> {
         Ok(())
     }
 
-    /// A `struct ifreq` with a request for the state or the driver of a link. Other requests are not forwarded.
+    /// Gathers a `struct ifreq` with an ethtool query for link state or driver information. Other ethtool commands are
+    /// not forwarded.
     pub(super) fn ethtool(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
         let request = read_bytes(self.memory, addr, IFREQ_BYTES)?;
         let data = read_u64(self.memory, addr.wrapping_add(IFR_DATA.into()))?;
@@ -39,7 +40,7 @@ impl<M: Memory> Gather<'_, M> {
             ETHTOOL_GSET => 44,
             ETHTOOL_GDRVINFO => 196,
             ETHTOOL_GLINK => 8,
-            // Three masks follow. A first call without them asks for their length.
+            // Three link mode bitmaps follow the structure. A first call without them queries their length.
             ETHTOOL_GLINKSETTINGS => {
                 let words = read_bytes(self.memory, data.wrapping_add(MASK_WORDS), 1)?[0].cast_signed();
                 48 + 3 * 4 * u64::try_from(words).unwrap_or(0)
@@ -59,7 +60,7 @@ impl<M: Memory> Gather<'_, M> {
     }
 }
 
-// Offsets and sizes of linux/if.h and linux/ethtool.h.
+// Offsets and sizes from linux/if.h and linux/ethtool.h.
 const IFC_BUF: u32 = 8;
 const IFR_DATA: u32 = 16;
 const IFREQ_BYTES: usize = 40;

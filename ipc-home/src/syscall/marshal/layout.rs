@@ -7,7 +7,7 @@ use super::scatter::{Scatter, Sink};
 use super::split::Split;
 use super::vector::Segment;
 
-/// A place in the slot; outputs lie behind the image, whose length is known only at the end.
+/// A position in the slot. Outputs follow the image, whose length is not known until gathering ends.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Spot {
     Image(u32),
@@ -15,7 +15,7 @@ pub(super) enum Spot {
 }
 
 impl Spot {
-    /// The place so many bytes behind.
+    /// Returns the position `bytes` further on.
     pub(super) fn behind(self, bytes: u32) -> Spot {
         match self {
             Spot::Image(offset) => Spot::Image(offset + bytes),
@@ -32,11 +32,11 @@ pub(super) struct Layout {
     outputs: Vec<(Spot, Output)>,
     anchor: Option<(Spot, Anchor)>,
     sinks: Vec<Sink>,
-    /// What a fault means, if something was left out.
+    /// The errno to report in place of `EFAULT`, if an argument had to be omitted.
     fault: Option<i32>,
 }
 
-/// How far a layout is, so that it can go back there.
+/// A snapshot of a layout's progress, for rolling back.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Mark {
     image: usize,
@@ -66,7 +66,7 @@ impl Layout {
         self.anchor = mark.anchor;
     }
 
-    /// If home's kernel misses what was left out, the program gets this errno.
+    /// Sets the errno that the program gets if home's kernel faults on an omitted argument.
     pub(super) fn spoil(&mut self, errno: i32) {
         self.fault = self.fault.or((errno != libc::EFAULT).then_some(errno));
     }
@@ -80,13 +80,13 @@ impl Layout {
         Ok(offset)
     }
 
-    /// Overwrites bytes that were put before.
+    /// Overwrites bytes that were appended earlier.
     pub(super) fn patch(&mut self, offset: u32, bytes: &[u8]) {
         let start = offset as usize;
         self.image[start..start + bytes.len()].copy_from_slice(bytes);
     }
 
-    /// Sets room aside that only the kernel fills.
+    /// Reserves output space that only the kernel writes.
     pub(super) fn reserve(&mut self, len: u32) -> Result<Spot, GatherError> {
         self.claim(len as usize)?;
         let spot = Spot::Behind(self.behind_bytes);
@@ -94,21 +94,21 @@ impl Layout {
         Ok(spot)
     }
 
-    /// Lets a pointer point into the slot.
+    /// Adds a fixup that points `place` to a position in the slot.
     pub(super) fn point(&mut self, place: Place, spot: Spot) {
         self.fixups.push((place, spot));
     }
 
-    /// Sends `spot` back to the program's memory, at most as many bytes as the segments have.
+    /// Declares an output that is copied from `position` to the segments `to`, up to their total length.
     pub(super) fn output(&mut self, spot: Spot, to: Vec<Segment>, filled: Filled, when: When) -> &mut Sink {
         let capacity = to.iter().map(|segment| segment.len).sum::<u64>();
-        let capacity = u32::try_from(capacity).expect("an output lies in a slot, whose offsets have 32 bits");
+        let capacity = u32::try_from(capacity).expect("an output fits in a slot, so its length fits in 32 bits");
         self.outputs.push((spot, Output { offset: 0, capacity, filled, when }));
         self.sinks.push(Sink::new(to, when));
-        self.sinks.last_mut().expect("a sink was pushed")
+        self.sinks.last_mut().expect("a sink was just pushed")
     }
 
-    /// Lets a part of the slot lie at the program's own address, too.
+    /// Makes a part of the slot also appear at the program's own address.
     pub(super) fn anchor(&mut self, spot: Spot, anchor: Anchor) {
         self.anchor = Some((spot, anchor));
     }
@@ -135,7 +135,8 @@ impl Layout {
         })
     }
 
-    /// Where outputs begin: a buffer lies in its page as the program's own does, since direct reads go by that.
+    /// Returns the offset of the first output. It gets the same page offset as the program's buffer, because `O_DIRECT`
+    /// reads depend on the alignment.
     fn first_output(&self) -> Result<u32, GatherError> {
         let image = narrow(self.image.len())?;
         let own = match (self.outputs.first(), self.sinks.first().and_then(Sink::start)) {
@@ -160,8 +161,8 @@ fn narrow(len: usize) -> Result<u32, GatherError> {
     u32::try_from(len).map_err(|_| GatherError::TooLarge)
 }
 
-/// No disk wants more of a buffer's address.
+/// The strictest buffer alignment that any disk requires.
 const SECTOR: u32 = 4096;
 
-/// Every input and output starts at a multiple of this, as the kernel's structures want.
+/// Alignment of every input and output, as the kernel's structures require.
 const ALIGN: u32 = 8;

@@ -1,4 +1,4 @@
-//! How long a buffer is, and which part of it one piece of a call moves.
+//! Computes the length of a buffer, and the part of it that one piece of a split call transfers.
 
 use super::PAYLOAD_BYTES;
 use super::gather::{Gather, GatherError};
@@ -7,7 +7,7 @@ use super::split::{self, Split};
 use crate::syscall::vocabulary::Len;
 
 impl<M: Memory> Gather<'_, M> {
-    /// How many bytes the kernel reads at argument `i`, and how many of the buffer's were moved before.
+    /// Returns how many bytes of argument `i` earlier pieces transferred, and how many the kernel accesses now.
     pub(super) fn length(&mut self, i: usize, len: Len) -> Result<(u64, usize), GatherError> {
         let bytes = match len {
             Len::Bytes(bytes) => u64::from(bytes),
@@ -47,7 +47,7 @@ impl<M: Memory> Gather<'_, M> {
         if bytes > u64::from(PAYLOAD_BYTES) { Err(GatherError::TooMany) } else { Ok((0, to_usize(bytes)?)) }
     }
 
-    /// Which part of `asked` bytes this piece moves; none for a call that is not made in pieces.
+    /// Returns the part of the `requested` bytes that this piece transfers, or `None` if the call cannot be split.
     pub(super) fn window(&mut self, asked: u64) -> Option<Window> {
         let (kind, position) = split::rule(self.nr, self.given)?;
         let total = asked.min(split::TRANSFER_MAX);
@@ -63,7 +63,7 @@ impl<M: Memory> Gather<'_, M> {
     }
 }
 
-/// The part of a buffer that one piece moves.
+/// The part of a buffer that one piece transfers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Window {
     pub(super) skip: u64,
@@ -74,16 +74,16 @@ pub(super) fn to_usize(bytes: u64) -> Result<usize, GatherError> {
     usize::try_from(bytes).map_err(|_| GatherError::TooLarge)
 }
 
-/// That the kernel can be built for.
+/// The largest number of CPUs that the kernel can be configured for.
 const PROCESSORS_MAX: u64 = 8192;
 
-/// The opaque part of a file handle, the kernel's `MAX_HANDLE_SZ`.
+/// Maximum size of the opaque part of a file handle (the kernel's `MAX_HANDLE_SZ`).
 const HANDLE_BYTES: u32 = 128;
 
-/// The least and the most that the kernel reads of a `struct sched_attr`.
+/// Minimum and maximum number of bytes that the kernel reads from a `struct sched_attr`.
 const SCHED_ATTR_BYTES: (u32, u32) = (48, 4096);
 
-/// Descriptors that three sets of one `select` can name within a slot.
+/// The largest `nfds` for which the three sets of a `select` fit in a slot.
 const FDS_MAX: u64 = 512 * 1024;
 
 pub(super) const LONG_BYTES: u32 = 8;

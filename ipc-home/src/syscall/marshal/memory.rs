@@ -1,46 +1,46 @@
-//! The body's memory, as gathering and scattering see it.
+//! Access to the body's memory for gathering and scattering.
 
 use std::cell::Cell;
 
 /// The memory of a stopped or waiting body thread.
 pub trait Memory {
-    /// Fills `buf` from `addr` on.
+    /// Fills `buf` with the bytes at `addr`.
     ///
     /// # Errors
     /// [`Fault`] if any byte cannot be read; `buf` is then unspecified.
     fn read(&self, addr: u64, buf: &mut [u8]) -> Result<(), Fault>;
 
-    /// Writes `data` from `addr` on.
+    /// Writes `data` at `addr`.
     ///
     /// # Errors
-    /// [`Fault`] if any byte cannot be written; a part may have been.
+    /// [`Fault`] if any byte cannot be written. Some bytes may have been written already.
     fn write(&self, addr: u64, data: &[u8]) -> Result<(), Fault>;
 
-    /// How many of `len` bytes from `addr` on the program can write, up to the first that it cannot.
+    /// Returns how many of the `len` bytes at `addr` are writable, up to the first that is not.
     ///
     /// # Errors
-    /// [`Fault`] if one of them has to come first.
+    /// [`Fault`] if a page in the range must be fetched first.
     fn room(&self, addr: u64, len: u64) -> Result<u64, Fault>;
 
-    /// Whether a page has to come before the last access that failed can be made.
+    /// Returns whether the last access failed only because a page must be fetched first.
     fn waits(&self) -> bool {
         false
     }
 }
 
-/// The program passed an address that it cannot use; to the program this is `EFAULT`.
+/// The program passed an inaccessible address, which it sees as `EFAULT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the body has no usable memory at {addr:#x}")]
+#[error("the process has no accessible memory at {addr:#x}")]
 pub struct Fault {
     /// Start of the access that failed.
     pub addr: u64,
 }
 
-/// Memory that notes whether an access began where the program can read, and could not be made to its end.
+/// A wrapper that records whether an access started in readable memory but could not be completed.
 pub(super) struct Watched<'m, M> {
     memory: &'m M,
     has_met_an_edge: Cell<bool>,
-    /// The kernel only writes the current argument, so read-only memory is the same as none.
+    /// Whether the kernel only writes the current argument. Read-only memory then counts as inaccessible.
     pub(super) is_output: Cell<bool>,
 }
 
@@ -88,7 +88,7 @@ pub(super) fn read_bytes(memory: &impl Memory, addr: u64, len: usize) -> Result<
     Ok(bytes)
 }
 
-/// Fills a buffer; an empty one is full whatever the address, as in the kernel.
+/// Fills a buffer. As in the kernel, an empty read succeeds at any address.
 pub(super) fn read_into(memory: &impl Memory, addr: u64, buf: &mut [u8]) -> Result<(), Fault> {
     if buf.is_empty() { Ok(()) } else { memory.read(addr, buf) }
 }
@@ -105,16 +105,16 @@ pub(super) fn read_u64(memory: &impl Memory, addr: u64) -> Result<u64, Fault> {
     Ok(u64::from_le_bytes(bytes))
 }
 
-/// Reads a string, without its NUL; `None` if there is none within `max` bytes.
+/// Reads a string without its NUL. Returns `None` if there is no NUL within `max` bytes.
 ///
-/// No read crosses a page border before the string is known to, so a string at the end of a mapping is read whole.
+/// A read crosses a page boundary only if the string does, so a string at the end of a mapping can be read in full.
 pub(super) fn read_string(memory: &impl Memory, addr: u64, max: usize) -> Result<Option<Vec<u8>>, Fault> {
     let mut text = Vec::new();
     let mut buf = [0; STRING_CHUNK_BYTES];
     while text.len() < max {
         let at = addr.checked_add(text.len() as u64).ok_or(Fault { addr })?;
         let behind_border =
-            usize::try_from(at % STRING_CHUNK_BYTES as u64).expect("a remainder is below the divisor");
+            usize::try_from(at % STRING_CHUNK_BYTES as u64).expect("a remainder is smaller than its divisor");
         let chunk = &mut buf[..(STRING_CHUNK_BYTES - behind_border).min(max - text.len())];
         memory.read(at, chunk)?;
         if let Some(end) = chunk.iter().position(|&byte| byte == 0) {
@@ -126,5 +126,5 @@ pub(super) fn read_string(memory: &impl Memory, addr: u64, max: usize) -> Result
     Ok(None)
 }
 
-/// Divides the page size.
+/// Chunk size for reading strings. It must divide the page size.
 const STRING_CHUNK_BYTES: usize = 256;

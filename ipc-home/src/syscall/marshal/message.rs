@@ -1,6 +1,6 @@
-//! `struct msghdr`: an address, a vector and control messages behind one pointer.
+//! Marshals `struct msghdr`, which points to an address, an iovec array and control messages.
 //!
-//! Descriptors in control messages need no care: their numbers are home's on both sides.
+//! Descriptors in control messages need no translation, because both sides use home's descriptor numbers.
 
 use super::PAYLOAD_BYTES;
 use super::gather::{Gather, GatherError};
@@ -11,11 +11,11 @@ use super::request::{Filled, Place, When};
 use super::unusable::{Part, unusable};
 use super::vector::{self, Segment};
 
-/// A message to send.
+/// Gathers the message of a `sendmsg`.
 pub(super) fn send<M: Memory>(gather: &mut Gather<'_, M>, i: usize, addr: u64) -> Result<(), GatherError> {
     let mut message = Message::read(gather.memory, addr)?;
     if gather.from > 0 {
-        // Control messages went with the first piece; descriptors would arrive twice.
+        // Control messages were sent with the first piece. Repeating them would pass descriptors twice.
         message.control = Segment { addr: 0, len: 0 };
     }
     let window = gather.window(vector::total(&message.payload)).ok_or(GatherError::NotForwarded)?;
@@ -25,7 +25,7 @@ pub(super) fn send<M: Memory>(gather: &mut Gather<'_, M>, i: usize, addr: u64) -
     lay_to_send(gather, header, &message)
 }
 
-/// A message to receive.
+/// Gathers the message of a `recvmsg`.
 pub(super) fn receive<M: Memory>(gather: &mut Gather<'_, M>, i: usize, addr: u64) -> Result<(), GatherError> {
     let message = Message::read(gather.memory, addr)?;
     let waits_for_all = gather.given[FLAGS] & MSG_WAITALL != 0;
@@ -37,7 +37,8 @@ pub(super) fn receive<M: Memory>(gather: &mut Gather<'_, M>, i: usize, addr: u64
     lay_to_receive(gather, header, addr, &message, Filled::Result { unit: 1, plus: 0 }, When::Success)
 }
 
-/// Several messages to send: as many as fit the slot, the kernel may send fewer as well.
+/// Gathers as many messages of a `sendmmsg` as fit in the slot. This is allowed because the kernel may also send fewer
+/// than requested.
 pub(super) fn send_many<M: Memory>(
     gather: &mut Gather<'_, M>,
     i: usize,
@@ -58,7 +59,8 @@ pub(super) fn send_many<M: Memory>(
     Ok(())
 }
 
-/// Several messages to receive: as many as fit the slot, the kernel may receive fewer as well.
+/// Gathers as many messages of a `recvmmsg` as fit in the slot. This is allowed because the kernel may also receive
+/// fewer than requested.
 pub(super) fn receive_many<M: Memory>(
     gather: &mut Gather<'_, M>,
     i: usize,
@@ -79,7 +81,7 @@ pub(super) fn receive_many<M: Memory>(
 
 /// A message as the program describes it, with the kernel's limits applied.
 struct Message {
-    /// Where the program keeps the header.
+    /// Address of the header in the program's memory.
     addr: u64,
     name: Segment,
     control: Segment,
@@ -110,7 +112,7 @@ impl Message {
         })
     }
 
-    /// Bytes of payload and control messages, what a slot is short of.
+    /// Returns the slot space that the message needs: payload, control messages and overhead.
     fn bytes(&self) -> u64 {
         vector::total(&self.payload)
             .saturating_add(self.control.len.min(CONTROL_BYTES))
@@ -118,7 +120,7 @@ impl Message {
     }
 }
 
-/// The first messages of an array that fit a slot together, at least one.
+/// Reads as many leading messages of an array as fit in one slot, but at least one.
 fn fitting<M: Memory>(gather: &Gather<'_, M>, addr: u64, count: usize) -> Result<Vec<Message>, GatherError> {
     let mut messages = Vec::new();
     let mut bytes = 0u64;
@@ -126,7 +128,7 @@ fn fitting<M: Memory>(gather: &Gather<'_, M>, addr: u64, count: usize) -> Result
     for index in 0..wanted.min(vector::IOVECS_MAX) {
         let message = match Message::read(gather.memory, addr.wrapping_add(index * u64::from(ARRAY_STRIDE))) {
             Ok(message) => message,
-            // The kernel comes to those before it, and the program asks again for the rest.
+            // Like the kernel, handle the messages before the bad one. The program retries the rest.
             Err(_) if index > 0 && !gather.memory.waits() => break,
             Err(error) => return Err(error),
         };
@@ -198,7 +200,7 @@ fn lay_to_receive<M: Memory>(
     finish_header(gather, header, &received, payload, part)
 }
 
-/// Lets a pointer of a message point to its buffer, or to nothing if the program cannot use that.
+/// Points a header field to its buffer, or to an invalid address if the program's buffer is inaccessible.
 fn point<M: Memory>(gather: &mut Gather<'_, M>, cell: u32, part: Segment, spot: Option<Spot>) {
     match spot {
         Some(spot) => gather.layout.point(Place::Cell(cell), spot),
@@ -231,7 +233,7 @@ fn output_length<M: Memory>(gather: &mut Gather<'_, M>, header: u32, message: &M
     gather.layout.output(Spot::Image(header + LENGTH_OFFSET), to, Filled::Whole, when);
 }
 
-// Offsets in struct msghdr; the array's struct mmsghdr adds a length.
+// Offsets in struct msghdr. struct mmsghdr adds a length field after it.
 const NAME_LEN_OFFSET: u32 = 8;
 const VECTOR_OFFSET: u32 = 16;
 const VECTOR_LEN_OFFSET: u32 = 24;
@@ -242,15 +244,15 @@ const LENGTH_OFFSET: u32 = 56;
 const HEADER_BYTES: usize = 56;
 const ARRAY_STRIDE: u32 = 64;
 
-/// An address, the kernel's `struct sockaddr_storage`.
+/// Maximum size of an address (the kernel's `struct sockaddr_storage`).
 const NAME_BYTES: u64 = 128;
 
-/// Control messages of one message; the kernel's usual `optmem_max` is 20 to 128 KiB.
+/// Maximum size of one message's control data. The kernel's `optmem_max` is usually 20 to 128 KiB.
 const CONTROL_BYTES: u64 = 64 * 1024;
 
-/// What a message takes beside payload and control messages: header, vector, address, padding.
+/// Slot space that a message needs for its header, iovecs, address and padding.
 const OVERHEAD_BYTES: u64 = 256;
 
-/// The argument of `recvmsg` that has its flags.
+/// Index of the flags argument of `recvmsg`.
 const FLAGS: usize = 2;
 const MSG_WAITALL: u64 = 0x100;

@@ -1,8 +1,9 @@
-//! Records between which the kernel leaves out some bytes: what the program had there stays.
+//! Finds the padding between output records. The kernel does not write it, so the program's bytes there must be
+//! preserved.
 
 use std::ops::Range;
 
-/// What an output consists of.
+/// The type of the records in an output buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Records {
     /// `struct linux_dirent`, with the type in its last byte.
@@ -14,7 +15,7 @@ pub(super) enum Records {
 }
 
 impl Records {
-    /// The bytes that the kernel did not write.
+    /// Returns the byte ranges that the kernel did not write.
     pub(super) fn gaps(self, data: &[u8]) -> Vec<Range<usize>> {
         let mut gaps = Vec::new();
         let mut start = 0;
@@ -29,7 +30,8 @@ impl Records {
         gaps
     }
 
-    /// Of the first record: where its content ends, where the gap behind that does, and where the next record begins.
+    /// Parses the first record. Returns the end of its content, the end of its padding, and the start of the next
+    /// record.
     fn record(self, data: &[u8]) -> Option<(usize, usize, usize)> {
         if self == Records::Control {
             let len = usize::try_from(u64::from_le_bytes(*data.first_chunk()?)).ok()?;
@@ -45,7 +47,7 @@ impl Records {
 
 const WORD: usize = 8;
 
-// Offsets in both kinds of entries.
+// Field offsets in `linux_dirent` and `linux_dirent64`.
 const LENGTH: usize = 16;
 const NAME: usize = 18;
 const NAME64: usize = 19;

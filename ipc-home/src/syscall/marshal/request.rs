@@ -1,28 +1,29 @@
-//! What travels to home: a call without its meaning.
+//! The wire format of a forwarded call, which home can execute without interpreting it.
 
 use serde::{Deserialize, Serialize};
 
-/// Everything home needs to execute one call, but the image, which follows as the frame's raw tail.
+/// Everything that home needs to execute one call, except the image (the input bytes), which follows as the frame's
+/// tail.
 ///
-/// Offsets and targets count bytes from the start of the slot, where the image is laid.
+/// Offsets and targets are in bytes from the start of the slot, where the image is placed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// The system call number.
     pub nr: u32,
-    /// The arguments; those that a fixup names are zero.
+    /// The arguments. Those that a fixup sets are zero here.
     pub args: [u64; 6],
-    /// The pointers into the slot.
+    /// Pointers that home must set to addresses in the slot.
     pub fixups: Vec<Fixup>,
-    /// Bytes of the slot that the call uses, image and outputs.
+    /// Bytes of the slot that the call uses for its image and outputs.
     pub slot_bytes: u32,
-    /// What to send back, in this order.
+    /// The outputs to send back, in order.
     pub outputs: Vec<Output>,
-    /// A buffer that the kernel may come back to when the call was interrupted.
+    /// A buffer that the kernel may access again when it restarts the interrupted call.
     pub anchor: Option<Anchor>,
 }
 
 impl Request {
-    /// A call that needs no memory.
+    /// Creates a request for a call without pointer arguments.
     #[must_use]
     pub fn plain(nr: i64, args: [u64; 6]) -> Request {
         let nr = u32::try_from(nr).unwrap_or(u32::MAX);
@@ -30,22 +31,23 @@ impl Request {
     }
 }
 
-/// While the call runs, a part of the slot lies at the program's own address, and argument `arg` is that address: the
-/// kernel notes it in the thread's restart block, where it must mean the same after the family's return.
+/// A part of the slot that is placed at the program's own address while the call runs, with argument `arg` set to that
+/// address. The kernel saves the address in the thread's restart block, and it must still be valid after the family has
+/// come home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Anchor {
-    /// Which argument, 0 to 5.
+    /// Index of the argument, 0 to 5.
     pub arg: u8,
-    /// The program's address.
+    /// Address of the buffer in the program.
     pub addr: u64,
-    /// Where it stands in the slot.
+    /// Offset of the buffer in the slot.
     pub offset: u32,
-    /// How many bytes.
+    /// Length of the buffer in bytes.
     pub len: u32,
 }
 
 impl Anchor {
-    /// The program's address of so many bytes of the slot, if they are part of this.
+    /// Translates a range of the slot to the program's address, if the range lies within this anchor.
     #[must_use]
     pub fn address_of(&self, offset: u32, len: usize) -> Option<u64> {
         let end = u64::from(offset) + len as u64;
@@ -54,71 +56,71 @@ impl Anchor {
     }
 }
 
-/// `place` becomes the slot's address plus `target`.
+/// A pointer relocation: sets `place` to the slot's address plus `target`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fixup {
-    /// What to set.
+    /// The pointer to set.
     pub place: Place,
-    /// Where it points, at most `slot_bytes`.
+    /// Offset in the slot to point to, at most `slot_bytes`.
     pub target: u32,
 }
 
-/// Where a pointer stands.
+/// Where a pointer is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Place {
-    /// An argument, 0 to 5.
+    /// In the argument with this index, 0 to 5.
     Arg(u8),
-    /// Eight bytes of the image from this offset on.
+    /// In the eight bytes at this offset of the image.
     Cell(u32),
 }
 
-/// A part of the slot that goes back to the program.
+/// A part of the slot that is sent back to the program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Output {
-    /// Where it starts.
+    /// Offset of the output in the slot.
     pub offset: u32,
-    /// Bytes that the program has room for.
+    /// Size of the program's buffer in bytes.
     pub capacity: u32,
-    /// How many of them the kernel wrote.
+    /// How to determine the number of bytes that the kernel wrote.
     pub filled: Filled,
-    /// When it is sent at all.
+    /// The condition under which the output is sent.
     pub when: When,
 }
 
-/// How much of an output the kernel wrote; never more than its capacity counts.
+/// How to determine the length of an output. The length is capped at the output's capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Filled {
-    /// All of it.
+    /// The kernel fills the whole buffer.
     Whole,
-    /// `unit` bytes for each of the result, and `plus`.
+    /// The length is the call's result times `unit`, plus `plus`.
     Result {
         /// Bytes per item.
         unit: u32,
-        /// Bytes that the result does not count.
+        /// Extra bytes that the result does not include.
         plus: u32,
     },
-    /// As many bytes as the `u32` at this offset of the slot says after the call.
+    /// The length is the `u32` that the kernel stores in the slot.
     Cell {
-        /// Where the length stands.
+        /// Offset of the length field in the slot.
         offset: u32,
     },
 }
 
-/// When an output is sent.
+/// The condition under which an output is sent back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum When {
     /// If the call succeeded.
     Success,
-    /// If a signal ended a sleep. One that is to be issued as it was has told nothing.
+    /// If a signal interrupted a sleep. A sleep that will be restarted unchanged has written nothing.
     Interrupted,
-    /// Whatever the result.
+    /// Regardless of the result.
     Always,
-    /// If the result is greater: one of several messages was handled.
+    /// If the result is greater than this index, meaning that this message of a batch was handled.
     Beyond(u32),
 }
 
 impl When {
-    /// Whether an output is sent for a raw result, which may be one of the kernel's restart codes.
+    /// Returns whether the condition is met by a raw result, which may be one of the kernel's restart codes.
     #[must_use]
     pub fn holds(self, result: i64) -> bool {
         match self {
@@ -130,11 +132,11 @@ impl When {
     }
 }
 
-/// EINTR, ERESTART_RESTARTBLOCK.
+/// The raw results `-EINTR` and `-ERESTART_RESTARTBLOCK`.
 const INTERRUPTED: [i64; 2] = [-4, -516];
 
-/// Pointers of one call, such as the arguments of an `execve`.
+/// Maximum number of pointers in one call, such as the arguments of an `execve`.
 pub(super) const FIXUPS_MAX: usize = 32 * 1024;
 
-/// Outputs of one call, such as five for each message of a `recvmmsg`.
+/// Maximum number of outputs of one call. A `recvmmsg` has five per message.
 pub(super) const OUTPUTS_MAX: usize = 8 * 1024;

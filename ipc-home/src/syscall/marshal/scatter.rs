@@ -1,19 +1,19 @@
-//! Puts what the kernel wrote at home where the program wanted it.
+//! Copies the outputs of a forwarded call into the program's buffers.
 
 use super::memory::Memory;
 use super::padding::Records;
 use super::request::When;
 use super::vector::{Segment, cut};
 
-/// Where each output of a request goes in the body's memory; stays at the guest.
+/// The destinations of a request's outputs in the body's memory. This stays at the guest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scatter {
     sinks: Vec<Sink>,
-    /// What `EFAULT` means, if the kernel was not given everything.
+    /// The errno to report in place of `EFAULT`, if an argument had to be omitted.
     fault: Option<i32>,
 }
 
-/// Where one output goes.
+/// The destination of one output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Sink {
     to: Vec<Segment>,
@@ -27,7 +27,7 @@ impl Sink {
         Sink { to, when, ignores_faults: false, records: None }
     }
 
-    /// Where the output goes to, if anywhere.
+    /// Returns the address of the first destination segment, if any.
     pub(super) fn start(&self) -> Option<u64> {
         self.to.first().map(|segment| segment.addr)
     }
@@ -37,12 +37,12 @@ impl Sink {
         self.ignores_faults = true;
     }
 
-    /// It is one stretch of records.
+    /// Marks the output as a contiguous sequence of records, whose padding must be preserved.
     pub(super) fn consists_of(&mut self, records: Records) {
         self.records = Some(records);
     }
 
-    /// Puts into the gaps of `data` what the program has there.
+    /// Returns a copy of `data` whose padding holds the program's existing bytes.
     fn fill_gaps(&self, data: &[u8], memory: &impl Memory) -> Option<Vec<u8>> {
         let gaps = self.records?.gaps(data);
         let (first, last) = (gaps.first()?.start, gaps.last()?.end);
@@ -56,29 +56,29 @@ impl Sink {
     }
 }
 
-/// Home's reply does not fit the request; the peer is broken or hostile.
+/// Home's reply does not match the request, so the peer is faulty or malicious.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadReply {
-    /// The reply ends within an output.
-    #[error("the reply ends within output {output}")]
+    /// The reply ends in the middle of an output.
+    #[error("the reply is truncated in output {output}")]
     Short {
-        /// Which output of the request.
+        /// Index of the output in the request.
         output: usize,
     },
-    /// An output is longer than the program's room for it.
-    #[error("output {output} has {len} bytes, the program has room for {room}")]
+    /// An output is longer than the program's buffer.
+    #[error("output {output} has {len} bytes, but the program's buffer has only {room}")]
     TooLong {
-        /// Which output of the request.
+        /// Index of the output in the request.
         output: usize,
-        /// Its length in bytes.
+        /// Length of the output in bytes.
         len: u64,
-        /// The program's room in bytes.
+        /// Size of the program's buffer in bytes.
         room: u64,
     },
-    /// Bytes follow the last output.
-    #[error("{len} bytes follow the last output of the reply")]
+    /// The reply has extra bytes after the last output.
+    #[error("the reply has {len} extra bytes after its last output")]
     Trailing {
-        /// The number of these bytes.
+        /// Number of extra bytes.
         len: usize,
     },
 }
@@ -88,15 +88,16 @@ impl Scatter {
         Scatter { sinks, fault }
     }
 
-    /// Writes a reply's outputs and returns the result for the program: home's, or `-EFAULT` if memory was missing.
+    /// Writes a reply's outputs and returns the result for the program: home's result, or `-EFAULT` if a buffer was not
+    /// writable.
     ///
     /// # Errors
-    /// [`BadReply`] if the reply does not belong to this request; what came before the flaw has been written.
+    /// [`BadReply`] if the reply does not match this request. Outputs before the error have already been written.
     pub fn apply(&self, result: i64, reply: &[u8], memory: &impl Memory) -> Result<i64, BadReply> {
         let fault = self.fault.filter(|_| result == -i64::from(libc::EFAULT));
         let result = fault.map_or(result, |errno| -i64::from(errno));
         if result < 0 && reply.is_empty() {
-            // It was not even made: a signal was faster, or home does not allow it.
+            // The call was never executed: a signal arrived first, or home does not allow it.
             return Ok(result);
         }
         let mut rest = reply;
@@ -112,7 +113,7 @@ impl Scatter {
                 let count = usize::try_from(segment.len).map_err(|_| short)?;
                 let data = rest.split_off(..count).ok_or(short)?;
                 let filled = sink.fill_gaps(data, memory);
-                // As in the kernel, the first fault is the last.
+                // As in the kernel, stop writing after the first fault.
                 if faulted && !sink.ignores_faults {
                     continue;
                 }
@@ -128,7 +129,7 @@ impl Scatter {
     }
 }
 
-/// The codes by which the kernel asks itself to make a call again as it was, not for the rest of its time.
+/// Returns whether `result` is a kernel code for restarting a call unchanged, rather than with its remaining time.
 fn is_restart(result: i64) -> bool {
     (-514..=-512).contains(&result)
 }

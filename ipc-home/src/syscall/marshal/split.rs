@@ -1,29 +1,29 @@
-//! Calls with more bytes than a slot holds are made in pieces.
+//! Splits calls whose payload is larger than a slot into pieces.
 //!
-//! A short count would be legal for most of them, but programs rely on whole ones: on a blocking file a `write`
-//! returns early only for a signal or an error.
+//! A short count would be legal for most of these calls, but programs rely on complete transfers: on a blocking file,
+//! `write` returns early only after a signal or an error.
 
 use crate::syscall::at_home::{Pieces, at_home};
 
-/// A call that is larger than one piece.
+/// The progress of a call that is split into pieces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Split {
     /// Bytes that the program asked for.
     pub total: u64,
-    /// Bytes that earlier pieces moved.
+    /// Bytes that earlier pieces transferred.
     pub from: u64,
-    /// Bytes of this piece.
+    /// Size of this piece in bytes.
     pub piece: u64,
-    /// What the pieces are.
+    /// The kind of transfer.
     pub kind: SplitKind,
 }
 
-/// What the pieces of a call are.
+/// The kind of transfer that a split call performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SplitKind {
-    /// `read` and its relatives.
+    /// `read` and its variants.
     Read,
-    /// `write` and its relatives.
+    /// `write` and its variants.
     Write,
     /// `sendto` and `sendmsg`.
     Send,
@@ -31,34 +31,35 @@ pub enum SplitKind {
     ReceiveAll,
 }
 
-/// What a file descriptor is, as far as pieces matter.
+/// The type of a file descriptor, which decides whether a split call continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileKind {
     /// A regular file or a block device.
     Regular,
     /// A stream socket.
     Stream,
-    /// Anything else.
+    /// Any other type of file.
     Other,
 }
 
-/// What follows a piece.
+/// The next step after a piece has completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// The call is over with this result.
+    /// The call is finished, with this result.
     Done(i64),
-    /// Gather the piece that starts after so many bytes.
+    /// Gather the piece that starts at this byte offset.
     Piece(u64),
 }
 
 impl Split {
-    /// What follows when this piece ended with a raw result.
+    /// Returns the next step, given this piece's raw result.
     ///
-    /// Reading goes on only where the next piece cannot block, for the kernel would have returned what there was.
+    /// A read continues only if the next piece cannot block, because a native read would have returned the available
+    /// data.
     #[must_use]
     pub fn next(&self, result: i64, file: FileKind) -> Next {
         let Ok(moved) = u64::try_from(result) else {
-            // As in the kernel: bytes that were moved count more than the error that stopped the rest.
+            // As in the kernel, a partial transfer is reported instead of the error that ended it.
             return Next::Done(if self.from == 0 { result } else { signed(self.from) });
         };
         let done = self.from.saturating_add(moved);
@@ -75,7 +76,7 @@ impl Split {
     }
 }
 
-/// How a call may be split: the kind, and the argument that holds its file position.
+/// Returns how a call may be split: the kind of transfer, and the index of its file offset argument.
 pub(super) fn rule(nr: u32, args: &[u64; 6]) -> Option<(SplitKind, Option<usize>)> {
     match at_home(nr)?.pieces {
         Pieces::Reads => Some((SplitKind::Read, None)),
@@ -90,16 +91,17 @@ pub(super) fn rule(nr: u32, args: &[u64; 6]) -> Option<(SplitKind, Option<usize>
     }
 }
 
-/// The position of a piece; `-1` means the file's own, which moves by itself (`preadv2`).
+/// Returns the file offset of a piece. `-1` is kept, because `preadv2` then uses the file's own offset, which advances
+/// automatically.
 pub(super) fn position(start: u64, from: u64) -> u64 {
     if start == u64::MAX { start } else { start.wrapping_add(from) }
 }
 
 fn signed(bytes: u64) -> i64 {
-    i64::try_from(bytes.min(TRANSFER_MAX)).expect("a transfer is below 2 GiB")
+    i64::try_from(bytes.min(TRANSFER_MAX)).expect("a transfer is smaller than 2 GiB")
 }
 
-/// Bytes that the kernel moves in one call at most, its `MAX_RW_COUNT`.
+/// Maximum number of bytes that the kernel transfers in one call (its `MAX_RW_COUNT`).
 pub(super) const TRANSFER_MAX: u64 = 0x7fff_f000;
 
 const MSG_PEEK: u64 = 0x2;

@@ -10,7 +10,7 @@ mod pieces;
 mod sockets;
 mod unusable;
 
-/// The memory of a body: one mapping, written by tests through `put` and by scattering through `Memory`.
+/// Fake body memory with a single mapping. Tests write it through `put`, and scattering writes it through `Memory`.
 struct Body {
     bytes: RefCell<Vec<u8>>,
     writable: bool,
@@ -18,7 +18,7 @@ struct Body {
 
 const BODY_BASE: u64 = 0x7f00_0000_0000;
 const BODY_BYTES: usize = 1 << 20;
-/// What every byte of a body is before a test puts something there.
+/// Initial value of every byte of the fake memory.
 const UNTOUCHED: u8 = 0xaa;
 
 impl Body {
@@ -71,22 +71,22 @@ impl Memory for Body {
     }
 }
 
-/// A slot at home, as the kernel sees it; an access outside fails the test.
+/// A fake slot at home, as the kernel sees it. An access outside it fails the test.
 struct Slot {
     bytes: Vec<u8>,
 }
 
 const SLOT_BASE: u64 = 0x5500_0000_0000;
-/// What a slot holds from calls before.
+/// Fill value that stands for data left in the slot by earlier calls.
 const STALE: u8 = 0xee;
 
 impl Slot {
     fn range(addr: u64, len: usize) -> std::ops::Range<usize> {
         let start =
-            usize::try_from(addr.checked_sub(SLOT_BASE).expect("the pointer is below the slot")).unwrap();
+            usize::try_from(addr.checked_sub(SLOT_BASE).expect("the pointer must not be below the slot")).unwrap();
         assert!(
             start + len <= SLOT_BYTES as usize,
-            "the kernel reaches {len} bytes at {start}, outside the slot"
+            "the kernel accesses {len} bytes at offset {start}, outside the slot"
         );
         start..start + len
     }
@@ -108,7 +108,7 @@ impl Slot {
     }
 }
 
-/// Takes one call the whole way; `kernel` plays home's kernel on the real arguments.
+/// Forwards one call end to end. `kernel` simulates home's kernel and gets the relocated arguments.
 fn forward(nr: i64, args: [u64; 6], body: &Body, kernel: impl FnOnce([u64; 6], &mut Slot) -> i64) -> i64 {
     let plan = gather(u32::try_from(nr).unwrap(), &args, body).unwrap();
     run(plan, body, kernel)
@@ -127,7 +127,7 @@ fn run(plan: Plan, body: &Body, kernel: impl FnOnce([u64; 6], &mut Slot) -> i64)
     plan.scatter.apply(result, &reply, body).unwrap()
 }
 
-/// Of a call that is not sent, or in which home's kernel finds nothing else wrong.
+/// Returns the errno of a call that either is not forwarded or fails at home with `EFAULT`.
 fn errno(nr: i64, args: [u64; 6], body: &Body) -> i32 {
     match gather(u32::try_from(nr).unwrap(), &args, body) {
         Ok(plan) => i32::try_from(-run(plan, body, |_, _| -i64::from(libc::EFAULT))).unwrap(),

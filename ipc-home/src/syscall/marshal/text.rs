@@ -1,4 +1,4 @@
-//! Arguments that are strings.
+//! Marshals string arguments.
 
 use super::SLOT_BYTES;
 use super::gather::{Gather, GatherError};
@@ -7,17 +7,17 @@ use super::memory::{Memory, read_bytes, read_string, read_u64};
 use super::request::{FIXUPS_MAX, Place};
 
 impl<M: Memory> Gather<'_, M> {
-    /// A string of at most `PATH_MAX` bytes.
+    /// Gathers a string of at most `PATH_MAX` bytes.
     pub(super) fn string(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
         let text = match read_string(self.memory, addr, PATH_BYTES)? {
             Some(text) => text,
-            // How long is too long, and whether that comes first, the kernel knows.
+            // Forward an overlong string anyway: the kernel decides whether it is too long and which error comes first.
             None => read_bytes(self.memory, addr, PATH_BYTES)?,
         };
         self.put_string(i, text)
     }
 
-    /// A string of which the kernel looks at the first `len` bytes.
+    /// Gathers a string of which the kernel reads at most `len` bytes.
     pub(super) fn cut_string(&mut self, i: usize, addr: u64, len: usize) -> Result<(), GatherError> {
         let text = match read_string(self.memory, addr, len)? {
             Some(text) => text,
@@ -26,7 +26,7 @@ impl<M: Memory> Gather<'_, M> {
         self.put_string(i, text)
     }
 
-    /// A null-terminated array of strings.
+    /// Gathers a null-terminated array of strings.
     pub(super) fn strings(&mut self, i: usize, addr: u64) -> Result<(), GatherError> {
         let mut strings = Vec::new();
         let mut bytes = 0;
@@ -59,8 +59,8 @@ impl<M: Memory> Gather<'_, M> {
     }
 }
 
-/// A path with its NUL, the kernel's `PATH_MAX`.
+/// Maximum size of a path including its NUL (the kernel's `PATH_MAX`).
 const PATH_BYTES: usize = 4096;
 
-/// One string of `argv` or `envp`, the kernel's `MAX_ARG_STRLEN`.
+/// Maximum size of one `argv` or `envp` string (the kernel's `MAX_ARG_STRLEN`).
 const STRING_BYTES: usize = 128 * 1024;

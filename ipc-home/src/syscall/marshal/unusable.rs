@@ -1,8 +1,9 @@
-//! Memory that the program cannot use.
+//! Handles arguments that point to inaccessible memory.
 //!
-//! Only home's kernel knows whether that matters: it may find another error first, never look there, or use what comes
-//! before. So it is handed an address that the deputy cannot use either, and the call takes its own course. What the slot
-//! is too small for is handed on in the same way, and `EFAULT` then turned into the error that says so.
+//! Only home's kernel knows whether the bad pointer matters: it may detect another error first, never access the
+//! memory, or use only the accessible prefix. It is therefore given an address that is also invalid in the deputy, and
+//! the call runs normally. Arguments that are too large for the slot are passed the same way, and the resulting
+//! `EFAULT` is translated into the appropriate error.
 
 use super::gather::{Gather, GatherError};
 use super::layout::Spot;
@@ -13,9 +14,10 @@ use super::vector::{self, Segment};
 use crate::syscall::at_home::{Pieces, at_home};
 use crate::syscall::vocabulary::{Class, Special};
 
-/// What is passed for memory of this length at an address that cannot be used.
+/// Returns the invalid address to pass at home in place of an inaccessible range.
 ///
-/// The kernel refuses at once what lies beyond every program's memory, and the rest only when it comes to it.
+/// The kernel rejects addresses beyond user space up front, but unmapped addresses only when it accesses them. The
+/// substitute preserves that difference.
 pub(super) fn unusable(addr: u64, len: u64) -> u64 {
     match addr {
         0 => 0,
@@ -24,20 +26,20 @@ pub(super) fn unusable(addr: u64, len: u64) -> u64 {
     }
 }
 
-/// Whether no program can have memory of this length there.
+/// Returns whether the range extends beyond the user address space.
 pub(super) fn is_beyond(addr: u64, len: u64) -> bool {
     addr.checked_add(len).is_none_or(|end| end > USER_END)
 }
 
-/// Whether an address is one of those; nobody can have memory there.
+/// Returns whether `addr` is one of the substitutes from `invalid_address`, which no process can map.
 pub(super) fn is_unusable(addr: u64) -> bool {
     [BEYOND, HOLE].contains(&addr)
 }
 
 impl<M: Memory> Gather<'_, M> {
-    /// Goes on without argument `i`, which could not be gathered.
+    /// Replaces argument `i`, which could not be gathered, with an invalid address so that the call can proceed.
     pub(super) fn spoil(&mut self, i: usize, class: Class, error: GatherError) -> Result<(), GatherError> {
-        // What a program is started with is not sent back, so there is nobody to turn an error into another one.
+        // `execve` fails here at once, because its reply is not scattered and so `EFAULT` could not be translated.
         let is_certain = matches!(error, GatherError::Refused(_) | GatherError::NotForwarded);
         if is_certain || self.memory.waits() || class == Class::Special(Special::Exec) {
             return Err(error);
@@ -50,18 +52,18 @@ impl<M: Memory> Gather<'_, M> {
         Ok(())
     }
 
-    /// Whether a call that moves bytes is refused since not all of them can be the program's.
+    /// Returns whether the kernel will reject a transfer because its buffer extends beyond user space.
     pub(super) fn asks_beyond(&self, addr: u64, count: usize) -> bool {
         let asked = self.given[count];
         match at_home(self.nr).map(|call| call.pieces) {
             None | Some(Pieces::Whole) => false,
-            // Of these the kernel cuts the length first.
+            // For socket calls the kernel caps the length before it checks the range.
             Some(Pieces::Sends | Pieces::Receives) => is_beyond(addr, asked.min(split::TRANSFER_MAX)),
             Some(_) => is_beyond(addr, asked),
         }
     }
 
-    /// A payload that cannot be used to its end is not cut into pieces: the kernel must see how long it is.
+    /// Disables splitting for a partly inaccessible payload, because the kernel must see its full length.
     pub(super) fn in_one_piece(&mut self, part: Part) -> Part {
         let (Some(split), Some(broken)) = (&mut self.split, part.broken) else { return part };
         let rest = split.total - split.from - split.piece;
@@ -69,8 +71,8 @@ impl<M: Memory> Gather<'_, M> {
         Part { broken: Some(Segment { len: broken.len + rest, ..broken }), ..part }
     }
 
-    /// Room for a payload that the kernel writes. Of one that cannot be used to its end all that can comes back, since a call
-    /// that fails there may have written some of it.
+    /// Reserves space for a payload that the kernel writes. If the buffer is partly inaccessible, the whole accessible
+    /// part is always sent back, because a call that faults may already have written to it.
     pub(super) fn room_for(&mut self, to: Vec<Segment>, usable: u64) -> Result<Spot, GatherError> {
         if usable == vector::total(&to) {
             let filled = Filled::Result { unit: 1, plus: 0 };
@@ -86,8 +88,9 @@ impl<M: Memory> Gather<'_, M> {
         Ok(spot)
     }
 
-    /// Hands over a payload of which only the beginning can be used. The kernel moves that much, and only with a vector it
-    /// can be told of both parts. False for a call that has no such form, or if nothing is missing.
+    /// Forwards a payload of which only a prefix is accessible, by switching to the vectored form of the call. Only
+    /// iovecs can describe both parts to the kernel, which then transfers the prefix. Returns false if the call has no
+    /// vectored form or the payload is not partial.
     pub(super) fn takes_part(
         &mut self,
         i: usize,
@@ -106,7 +109,7 @@ impl<M: Memory> Gather<'_, M> {
     }
 }
 
-/// How much of a payload can be used, and what comes behind it if that is not all.
+/// The length of a payload's accessible prefix, and the inaccessible remainder if there is one.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Part {
     pub(super) usable: u64,
@@ -114,7 +117,7 @@ pub(super) struct Part {
 }
 
 impl Part {
-    /// Of these segments the first `usable` bytes.
+    /// Splits `segments` after the first `usable` bytes.
     pub(super) fn of(segments: &[Segment], usable: u64) -> Part {
         let rest = vector::cut(segments, usable, u64::MAX);
         let broken = rest.first().map(|first| Segment { addr: first.addr, len: vector::total(&rest) });
@@ -122,7 +125,7 @@ impl Part {
     }
 }
 
-/// Fills a buffer as far as the program's memory goes, and says how far.
+/// Reads into `buf` up to the first inaccessible page, and returns the number of bytes read.
 pub(super) fn read_usable(memory: &impl Memory, addr: u64, buf: &mut [u8]) -> Result<usize, Fault> {
     if buf.is_empty() || memory.read(addr, buf).is_ok() {
         return Ok(buf.len());
@@ -140,12 +143,13 @@ pub(super) fn read_usable(memory: &impl Memory, addr: u64, buf: &mut [u8]) -> Re
     if memory.waits() { Err(Fault { addr }) } else { Ok(done) }
 }
 
-/// The call that does the same with a vector.
+/// Returns the vectored equivalent of a call, such as `readv` for `read`.
 pub(super) fn vectored(nr: u32) -> Option<i64> {
     VECTORED.iter().find(|(plain, _)| i64::from(nr) == *plain).map(|(_, vectored)| *vectored)
 }
 
-/// Calls that move bytes of a file, and the same with a vector. The argument behind the position is none on x86_64.
+/// File I/O calls and their vectored equivalents. The extra high-offset argument of `preadv` and `pwritev` is ignored
+/// on x86_64.
 const VECTORED: [(i64, i64); 4] = [
     (libc::SYS_read, libc::SYS_readv),
     (libc::SYS_write, libc::SYS_writev),
@@ -157,6 +161,6 @@ const VECTORED: [(i64, i64); 4] = [
 const USER_END: u64 = 0x7fff_ffff_f000;
 const BEYOND: u64 = 1 << 63;
 
-/// Below `vm.mmap_min_addr`.
+/// An address below `vm.mmap_min_addr`, which is therefore never mapped.
 const HOLE: u64 = 0x2000;
 const PAGE: u64 = 4096;

@@ -1,4 +1,4 @@
-//! Arguments that are a value with its length in a cell, as the address of a socket.
+//! Marshals value-result arguments: buffers whose length is passed by pointer, such as a socket address.
 
 use super::gather::{Gather, GatherError};
 use super::layout::Spot;
@@ -8,9 +8,9 @@ use super::unusable::unusable;
 use super::vector::{self, Segment};
 
 impl<M: Memory> Gather<'_, M> {
-    /// A buffer whose length stands in a cell, before the call the room and after it the length.
+    /// Gathers a buffer whose length field holds its capacity before the call and the value's length afterwards.
     ///
-    /// The cell is read once and cut to what the slot has, so the kernel at home cannot be told of more.
+    /// The length field is read once and capped to fit the slot, so home's kernel never sees a larger capacity.
     pub(super) fn value_result(&mut self, i: usize, cell: usize, reads: bool) -> Result<(), GatherError> {
         let (addr, cell_addr) = (self.given[i], self.given[cell]);
         self.handled[cell] = true;
@@ -31,7 +31,7 @@ impl<M: Memory> Gather<'_, M> {
         if addr != 0 {
             let writable = vector::room(self.memory, &[to])?;
             if reads {
-                // The value may be shorter than its room, of which the program may not have all.
+                // The value may be shorter than the declared capacity, and the program's buffer may be too.
                 to.len = writable;
                 let (spot, read) = vector::put(&mut self.layout, self.memory, &[to])?;
                 to.len = read;
@@ -49,7 +49,7 @@ impl<M: Memory> Gather<'_, M> {
         let offset = self.layout.put(&told.to_le_bytes())?;
         self.point(cell, Spot::Image(offset));
         let length = vec![Segment { addr: cell_addr, len: 4 }];
-        // The kernel may say how long the value is and then not find the room for it.
+        // The kernel may store the value's length and then fail because the buffer is too small.
         self.layout.output(Spot::Image(offset), length, Filled::Whole, When::Always);
         let Some(spot) = value else {
             self.args[i] = unusable(addr, 1);
@@ -61,5 +61,6 @@ impl<M: Memory> Gather<'_, M> {
     }
 }
 
-/// A value with a value-result length: socket addresses have 128, the largest options some kilobytes.
+/// Maximum size of a value-result buffer. Socket addresses need 128 bytes, and the largest socket options a few
+/// kilobytes.
 const VALUE_BYTES: u32 = 64 * 1024;

@@ -1,7 +1,8 @@
-//! Buffers that lie in several places: `struct iovec`.
+//! Marshals scatter/gather buffers (`struct iovec`).
 //!
-//! At home they are one buffer, in which the bytes of a vector are gathered one after the other. The kernel is handed a vector
-//! of as many entries as the program has, since some files take each by itself, and of one more for what cannot be used. The result counts bytes either way.
+//! At home the segments are concatenated into one buffer. The kernel still gets as many iovecs as the program passed,
+//! because some files handle each one separately, plus one for any inaccessible remainder. The result is a byte count
+//! either way.
 
 use super::gather::{Gather, GatherError};
 use super::layout::{Layout, Spot};
@@ -10,12 +11,12 @@ use super::request::{Filled, Place, When};
 use super::scatter::Sink;
 use super::unusable::{Part, is_beyond, read_usable, unusable};
 
-/// A stretch of the body's memory.
+/// A contiguous range of the body's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Segment {
-    /// Where it starts.
+    /// Start address.
     pub(crate) addr: u64,
-    /// Its length in bytes.
+    /// Length in bytes.
     pub(crate) len: u64,
 }
 
@@ -34,19 +35,19 @@ pub(crate) fn read(memory: &impl Memory, addr: u64, count: u64) -> Result<Vec<Se
     if segments.iter().any(|segment| i64::try_from(segment.len).is_err()) {
         return Err(GatherError::Invalid);
     }
-    // The kernel looks at all of them before it moves anything.
+    // The kernel validates all entries before it transfers anything.
     match segments.iter().find(|segment| is_beyond(segment.addr, segment.len)) {
         Some(segment) => Err(Fault { addr: segment.addr }.into()),
         None => Ok(segments),
     }
 }
 
-/// Bytes in all segments.
+/// Returns the total length of the segments in bytes.
 pub(crate) fn total(segments: &[Segment]) -> u64 {
     segments.iter().fold(0, |sum, segment| sum.saturating_add(segment.len))
 }
 
-/// The part of the segments that follows the first `skip` bytes and has at most `take` bytes.
+/// Returns the segments that cover at most `take` bytes after the first `skip` bytes.
 pub(crate) fn cut(segments: &[Segment], mut skip: u64, mut take: u64) -> Vec<Segment> {
     let mut part = Vec::new();
     for segment in segments {
@@ -61,7 +62,8 @@ pub(crate) fn cut(segments: &[Segment], mut skip: u64, mut take: u64) -> Vec<Seg
     part
 }
 
-/// Puts the bytes of the segments into the image, and says how many there are before the first that cannot be read.
+/// Copies the segments into the image, up to the first unreadable byte. Returns their position and the number of bytes
+/// copied.
 pub(super) fn put(
     layout: &mut Layout,
     memory: &impl Memory,
@@ -84,7 +86,7 @@ pub(super) fn put(
     Ok((Spot::Image(layout.put(&bytes[..done])?), done as u64))
 }
 
-/// How many bytes of the segments the program can write, before the first that it cannot.
+/// Returns how many bytes of the segments are writable, up to the first that is not.
 pub(super) fn room(memory: &impl Memory, segments: &[Segment]) -> Result<u64, GatherError> {
     let mut sum = 0;
     for segment in segments {
@@ -97,7 +99,7 @@ pub(super) fn room(memory: &impl Memory, segments: &[Segment]) -> Result<u64, Ga
     Ok(sum)
 }
 
-/// Sets room aside that is sent back into the segments.
+/// Reserves slot space for an output that is copied back into the segments.
 pub(super) fn reserve(
     layout: &mut Layout,
     segments: Vec<Segment>,
@@ -110,8 +112,8 @@ pub(super) fn reserve(
 }
 
 impl<M: Memory> Gather<'_, M> {
-    /// Room for what the kernel receives. With MSG_TRUNC a TCP socket drops the bytes and still counts them (tcp(7)): then the program
-    /// has what it had before.
+    /// Reserves space for received data. With MSG_TRUNC a TCP socket discards the bytes but still counts them (see
+    /// tcp(7)), so the space is prefilled with the program's current buffer content.
     pub(super) fn payload_to_fill(
         &mut self,
         segments: Vec<Segment>,
@@ -129,15 +131,15 @@ impl<M: Memory> Gather<'_, M> {
             if usable == total(&segments) {
                 return Ok((spot, self.layout.output(spot, segments, filled, when)));
             }
-            // It can be written and not read.
+            // The buffer is not fully readable, so it cannot be prefilled.
             self.layout.go_back(mark);
         }
         reserve(&mut self.layout, segments, filled, when)
     }
 }
 
-/// Puts the iovecs that home's kernel sees, and says how many: one for each of these lengths of the payload, and one for what
-/// cannot be used of it.
+/// Appends the iovec array for home's kernel: one entry for each of `lengths`, plus one for any inaccessible remainder.
+/// Returns its position and the number of entries.
 pub(super) fn put_entries(
     layout: &mut Layout,
     payload: Spot,
@@ -165,7 +167,7 @@ pub(super) fn put_entries(
     Ok((Spot::Image(offset), entries.len() as u64 / 2))
 }
 
-/// Entries of one vector, the kernel's `UIO_MAXIOV`.
+/// Maximum number of entries in an iovec array (the kernel's `UIO_MAXIOV`).
 pub(super) const IOVECS_MAX: u64 = 1024;
 
 const IOVEC_BYTES: usize = 16;

@@ -1,4 +1,4 @@
-//! What goes over the links, and what comes by them.
+//! Sends and receives the messages on links to other guest wardens.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -11,7 +11,7 @@ use crate::ways::protocol::{Note, WayId};
 use crate::ways::way::{Phase, Way};
 
 impl Ways {
-    /// There is a connection to this guest warden.
+    /// Handles a new connection to the guest warden with this key.
     pub fn met(&mut self, key: KeyHash) {
         let Some(link) = self.links.get_mut(&key).filter(|link| link.contact != Contact::Lost) else {
             return;
@@ -22,7 +22,7 @@ impl Ways {
         }
     }
 
-    /// There is none any more.
+    /// Handles the loss of the connection to a guest warden: all channels to it fall back.
     pub fn lost(&mut self, key: KeyHash) {
         let Some(link) = self.links.get_mut(&key).filter(|link| link.contact != Contact::Lost) else {
             return;
@@ -34,7 +34,7 @@ impl Ways {
         }
     }
 
-    /// A frame of that warden, which has a say in its own ways alone.
+    /// Handles a frame from another guest warden. It can affect only the channels shared with that warden.
     pub fn received(&mut self, key: KeyHash, notes: &[Note], mut tail: &[u8]) {
         self.has_changed = true;
         for note in notes {
@@ -88,7 +88,8 @@ impl Ways {
         Probe { key, number: self.pings }
     }
 
-    /// What must be answered before anybody hears from the family, but by this link, which keeps its order.
+    /// Returns the probes that must be acknowledged before the family may send anything else. The link `except` is
+    /// skipped, because it preserves order by itself.
     pub(crate) fn barrier(&mut self, except: Option<KeyHash>) -> Vec<Probe> {
         let others = self.links.iter().filter(|(key, _)| **key != self.key && Some(**key) != except);
         let open = others.filter(|(key, link)| {
@@ -100,7 +101,8 @@ impl Ways {
             .collect()
     }
 
-    /// Or of no use any more: what was on its way has gone through home.
+    /// Returns whether every probe is acknowledged, or is obsolete because its channels have stalled while falling back
+    /// through home.
     pub(crate) fn are_answered(&self, probes: &[Probe]) -> bool {
         probes.iter().all(|Probe { key, number }| {
             self.links.get(key).is_none_or(|link| link.ponged >= *number) && !self.has_missed(*key)
@@ -129,7 +131,8 @@ impl Ways {
         }
     }
 
-    /// Delivers what stays within the family, and tells whether a call that waits may get further since this was last asked.
+    /// Delivers messages on channels within the family. Returns whether a blocked call may have become ready since the
+    /// last check.
     pub(crate) fn take_change(&mut self) -> bool {
         self.give_receipts(self.key, true);
         while let Some((notes, tail)) = self.links.get_mut(&self.key).and_then(|link| link.unsent.pop_front())
@@ -139,13 +142,13 @@ impl Ways {
         std::mem::take(&mut self.has_changed)
     }
 
-    /// Whether so much was written or read that the other end should hear of it at once.
+    /// Returns whether enough has been written or read that the other end should be notified immediately.
     #[must_use]
     pub fn is_urgent(&self) -> bool {
         self.moved_bytes >= URGENT_BYTES
     }
 
-    /// All that there is to do. The later it is asked for, the more a frame carries.
+    /// Takes all pending outputs. Calling this less often batches more messages into each frame.
     pub fn outputs(&mut self) -> VecDeque<Output> {
         self.moved_bytes = 0;
         for way in self.ways.values_mut() {
@@ -160,5 +163,5 @@ impl Ways {
     }
 }
 
-/// Half of a pipe, so that both ends have work.
+/// Half of a default pipe buffer, so that both ends stay busy.
 const URGENT_BYTES: usize = 32 << 10;

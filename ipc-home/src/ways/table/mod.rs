@@ -1,4 +1,4 @@
-//! All ways of a family at its guest, and the links that they take.
+//! The guest's table of a family's direct channels and the links that carry them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -13,40 +13,41 @@ use super::way::{Phase, Way};
 
 mod links;
 
-/// What the warden is to do.
+/// An action that the guest warden must perform for the channel table.
 #[derive(Debug)]
 pub enum Output {
-    /// Tell home.
+    /// Send a report to home.
     Report(WayId, Report),
-    /// Let this guest warden in, and [report](Report::Listens) where. Of two, the one with the higher key does.
+    /// Accept a connection from this guest warden, and [report](ChannelReport::Listening) the UDP port. The warden with
+    /// the higher key listens.
     Listen(WayId, KeyHash),
-    /// Connect to one, unless that is under way.
+    /// Connect to a guest warden, unless a connection attempt is in progress.
     Dial(KeyHash, SocketAddr),
-    /// Send it a frame.
+    /// Send a frame to a guest warden.
     Send(KeyHash, Vec<Note>, Vec<u8>),
-    /// End that connection.
+    /// Close the connection to a guest warden.
     HangUp(KeyHash),
 }
 
-/// See [the module](super).
+/// All direct channels of a family at its guest; see [the module documentation](super).
 #[derive(Debug)]
 pub struct Ways {
-    /// Of this warden, which has a link to itself for ways within the family.
+    /// This warden's own key. Channels within the family use a link from the warden to itself.
     key: KeyHash,
     ways: BTreeMap<WayId, Way>,
     by_descriptor: BTreeMap<Descriptor, WayId>,
     links: BTreeMap<KeyHash, Link>,
     pings: u64,
-    /// Since the outputs were taken.
+    /// Bytes read or written since the outputs were last taken.
     moved_bytes: usize,
     hearsay: Hearsay,
     outputs: VecDeque<Output>,
-    /// A call that waits may get further.
+    /// Whether a blocked call may have become ready.
     has_changed: bool,
 }
 
 impl Ways {
-    /// None yet, at the guest warden with this key.
+    /// Creates an empty table for the guest warden with this key.
     #[must_use]
     pub fn new(key: KeyHash) -> Ways {
         Ways {
@@ -62,7 +63,7 @@ impl Ways {
         }
     }
 
-    /// A word of home's.
+    /// Handles a command from home.
     pub fn order(&mut self, id: WayId, order: Order) {
         self.has_changed = true;
         match order {
@@ -103,7 +104,7 @@ impl Ways {
         }
     }
 
-    /// No call on this way is at home any more.
+    /// Notes that no call on this channel is pending at home any more, and reports `Held`.
     pub(crate) fn recalled(&mut self, id: WayId) {
         if let Some(way) = self.ways.get_mut(&id).filter(|way| way.phase == Phase::Recalling) {
             way.phase = Phase::Held;
@@ -117,7 +118,7 @@ impl Ways {
         }
     }
 
-    /// Writes what the queue has said that it takes.
+    /// Writes bytes to a channel. The caller has checked that the queue accepts them.
     pub(crate) fn write(&mut self, id: WayId, bytes: Vec<u8>) {
         let Some(way) = self.ways.get_mut(&id) else { return };
         let bytes = if let Capacity::Packets(_) = way.end.outbound { packet(&bytes) } else { bytes };
@@ -128,13 +129,13 @@ impl Ways {
             .and_modify(|link| link.write(way.partner.way, &bytes, &self.hearsay));
     }
 
-    /// A read has got so many bytes.
+    /// Removes the `bytes` that a read returned.
     pub(crate) fn consume(&mut self, id: WayId, bytes: usize) {
         self.ways.entry(id).and_modify(|way| way.consume(bytes));
         self.moved_bytes += bytes;
     }
 
-    /// To be called a few times a second, unless it [is at rest](Ways::is_at_rest).
+    /// Handles timeouts. Call it a few times per second unless the table [is idle](Channels::is_idle).
     pub(crate) fn tick(&mut self, now: Instant) {
         self.has_changed = true;
         for (id, way) in &mut self.ways {
@@ -156,12 +157,12 @@ impl Ways {
         self.ways.is_empty()
     }
 
-    /// Those whose calls do not go home.
+    /// Iterates over the channels whose calls are no longer forwarded to home.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (WayId, &Way)> {
         self.ways.iter().filter(|(_, way)| way.phase != Phase::Linking).map(|(id, way)| (*id, way))
     }
 
-    /// The one of those that has this descriptor.
+    /// Returns the channel for this descriptor, if its calls are no longer forwarded to home.
     pub(crate) fn of(&self, descriptor: Descriptor) -> Option<(WayId, &Way)> {
         let id = *self.by_descriptor.get(&descriptor)?;
         self.get(id).filter(|way| way.phase != Phase::Linking).map(|way| (id, way))
@@ -171,7 +172,7 @@ impl Ways {
         self.ways.get(&id)
     }
 
-    /// Of one that is open or stalled.
+    /// Replaces the epoll watches of an open or stalled channel.
     pub(crate) fn set_watches(&mut self, id: WayId, watches: Vec<Watch>) {
         let Some(way) = self.ways.get_mut(&id) else { return };
         way.awaits_watches = way.phase == Phase::Stalled;
@@ -179,23 +180,25 @@ impl Ways {
         (way.watches, self.has_changed) = (watches, true);
     }
 
-    /// The family has learnt something at home.
+    /// Records that the family has received information from home.
     pub(crate) fn heard_from_home(&mut self) {
         self.has_changed = true;
         self.hearsay.learn(self.key, self.hearsay.version + 1);
     }
 
-    /// A number that stays the same while the family can know of no change at home.
+    /// Returns a number that stays the same as long as the family cannot know of any change at home.
     pub(crate) fn hearsay(&self) -> u64 {
         self.hearsay.version
     }
 
-    /// For each way out of the family the name of the other guest, and the round trips to it since this was last asked.
+    /// Returns, for each channel to another family, the other guest's name and the estimated round trips since the last
+    /// call.
     pub fn take_round_trips(&mut self) -> impl Iterator<Item = (String, f64)> {
         let outward = self.ways.values_mut().filter(|way| way.partner.key != self.key);
         outward.map(|way| (way.partner.node.to_string(), std::mem::take(&mut way.round_trips)))
     }
 
-    /// Of one family. Each takes up to 2 MiB of its guest warden, and five descriptors of its home warden.
+    /// Maximum number of channels per family. Each uses up to 2 MiB in the guest warden and five descriptors in the
+    /// home warden.
     pub const MAX: usize = 128;
 }

@@ -1,4 +1,4 @@
-//! Where control groups can be made here.
+//! Finds the cgroup hierarchies in which this process can create cgroups.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,18 +8,18 @@ use rustix::fs::{Access, access};
 use super::delegation::{Delegation, GUESTS_UNIT, IDLE};
 use super::tree::Tree;
 
-/// A tree of control groups that limits something which matters.
+/// A cgroup hierarchy with at least one relevant controller.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Hierarchy {
-    /// The group that may have limited ones below it.
+    /// The cgroup under which family cgroups are created.
     pub(super) roof: PathBuf,
     /// Where the last process of a family goes in order to remove the family's group.
     pub(super) own: PathBuf,
-    /// Of [`CONTROLLERS`].
+    /// Those of [`CONTROLLERS`] that this hierarchy has.
     pub(super) controllers: Vec<&'static str>,
 }
 
-/// All that this process may use.
+/// Returns all hierarchies in which this process may create cgroups.
 pub(super) fn hierarchies() -> Vec<Hierarchy> {
     hierarchies_with(&Delegation::current())
 }
@@ -47,22 +47,23 @@ pub(super) fn delegated(mount: &str, groups: &str) -> Option<Hierarchy> {
     roof.ends_with(GUESTS_UNIT).then(|| Hierarchy { own: roof.join(IDLE), roof, controllers })
 }
 
-/// The groups in which a process is, in all trees that limit something which matters.
+/// Returns the cgroups of a process in all hierarchies that have a relevant controller.
 pub(super) fn groups_of(pid: u32) -> Vec<PathBuf> {
     let (mounts, own) = (text("/proc/self/mountinfo"), text(format!("/proc/{pid}/cgroup")));
     mounts.lines().filter_map(|line| group(line, &own)).map(|group| group.path).collect()
 }
 
-/// Where a process is in one tree.
+/// The cgroup of a process in one hierarchy.
 struct Group<'a> {
     path: PathBuf,
-    /// The top of the tree here.
+    /// Mount point of the hierarchy.
     at: &'a Path,
-    /// Of version 1, where they belong to the tree as a whole.
+    /// The controllers in cgroup v1, where they belong to the whole hierarchy. `None` in v2.
     controllers: Option<Vec<&'static str>>,
 }
 
-/// From a line of `/proc/self/mountinfo` (proc_pid_mountinfo(5)) and the text of a process's `/proc/PID/cgroup`.
+/// Finds a process's cgroup from a line of `/proc/self/mountinfo` (proc_pid_mountinfo(5)) and the text of its
+/// `/proc/PID/cgroup`.
 fn group<'a>(mount: &'a str, groups: &str) -> Option<Group<'a>> {
     let tree = Tree::mounted(mount)?;
     let of_version_1 = among(tree.options);
@@ -85,14 +86,14 @@ fn hierarchy(mount: &str, groups: &str) -> Option<Hierarchy> {
     Some(Hierarchy { roof, own, controllers })
 }
 
-/// Whether a group of version 2 may limit those below it: one with processes of its own may not, except the root.
+/// Returns whether a v2 cgroup can limit its children. Except for the root, a cgroup that contains processes cannot.
 fn hands_down(dir: &Path) -> bool {
     let is_root = !dir.join("cgroup.type").exists();
     let has_something = !among(&text(dir.join("cgroup.controllers"))).is_empty();
     has_something && (is_root || text(dir.join("cgroup.procs")).is_empty())
 }
 
-/// The controllers that matter in a list.
+/// Returns those of [`CONTROLLERS`] that occur in a list.
 fn among(list: &str) -> Vec<&'static str> {
     let has = |wanted: &&str| list.split([',', ' ', '\n']).any(|one| one == *wanted);
     CONTROLLERS.into_iter().filter(has).collect()
@@ -102,7 +103,7 @@ fn text(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-/// What matters of all that control groups may limit.
+/// The cgroup controllers that homing uses.
 pub const CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
 
 #[cfg(test)]

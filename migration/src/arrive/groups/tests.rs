@@ -26,11 +26,11 @@ fn the_memory_left_is_the_limit_less_the_usage() {
     }
 }
 
-/// A thread of this process stands for a family's first one.
+/// A thread of this process plays the role of a family's first process.
 #[test]
 fn a_family_that_takes_too_much_is_killed_and_counted() {
     if !controllers().contains(&"memory") {
-        return eprintln!("no control group for memory can be made here");
+        return eprintln!("skipped: cannot create a memory cgroup on this machine");
     }
     let node = NodeId([std::process::id().to_le_bytes()[0]; 32]);
     let groups = Groups::of_family(node, MEMORY_BYTES, 19);
@@ -54,7 +54,7 @@ fn a_family_that_takes_too_much_is_killed_and_counted() {
     assert_eq!(ended.signal(), Some(9), "{ended}");
     assert_eq!(groups.memory_kills(), 1);
     sweep();
-    assert!(dirs.iter().all(|dir| dir.exists()), "swept with a process in it");
+    assert!(dirs.iter().all(|dir| dir.exists()), "a cgroup that still contains a process was removed");
     way_out.leave();
     assert!(dirs.iter().all(|dir| !dir.exists()), "{dirs:?}");
 }

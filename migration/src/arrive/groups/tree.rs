@@ -1,22 +1,22 @@
-//! A tree of control groups, as it is mounted here.
+//! Parsing of cgroup mounts.
 
 use std::path::{Path, PathBuf};
 
-/// From a line of `/proc/self/mountinfo`, see proc_pid_mountinfo(5).
+/// A mounted cgroup hierarchy, parsed from a line of `/proc/self/mountinfo` (see proc_pid_mountinfo(5)).
 #[derive(Clone, Copy, Debug)]
 pub struct Tree<'a> {
-    /// The group that is seen at its top.
+    /// The cgroup that is visible at the mount point.
     root: &'a Path,
-    /// Where that is.
+    /// Directory on which the hierarchy is mounted.
     pub at: &'a Path,
-    /// What the whole tree is for, in version 1; nothing that matters in version 2.
+    /// Superblock options. In cgroup v1 they list the controllers; in v2 they are irrelevant.
     pub options: &'a str,
-    /// Of which version it is.
+    /// Whether this is cgroup v2.
     pub is_version_2: bool,
 }
 
 impl<'a> Tree<'a> {
-    /// The tree that this line tells of, if it is one of control groups.
+    /// Parses a mountinfo line. Returns `None` if it is not a cgroup mount.
     #[must_use]
     pub fn mounted(line: &'a str) -> Option<Tree<'a>> {
         let (place, kind) = line.split_once(" - ")?;
@@ -27,8 +27,9 @@ impl<'a> Tree<'a> {
         is_one.then_some(Tree { root: Path::new(root), at: Path::new(at), options, is_version_2 })
     }
 
-    /// Where a process is below the top, by the text of its `/proc/PID/cgroup`. `is_it` finds the tree there by what it is
-    /// for: `pids` in `8:pids:/path`, and nothing in `0::/path`, which is version 2.
+    /// Returns a process's cgroup path relative to the mount point, given the text of its `/proc/PID/cgroup`.
+    /// `is_this_hierarchy` selects the line by its controller list: `pids` in `8:pids:/path`, or the empty string in
+    /// `0::/path` for cgroup v2.
     #[must_use]
     pub fn inside<'b>(&self, groups: &'b str, is_it: impl Fn(&str) -> bool) -> Option<&'b Path> {
         let mut paths = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
@@ -37,8 +38,9 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// Whoever writes 0 there is in the group. In version 1 a single thread may enter by itself, which takes 0.3 ms; a process
-/// has to wait until nobody on the machine starts or ends one, 16 ms (measured). So it enters before it has a second one.
+/// Returns the file to which a process writes 0 to enter the cgroup. In cgroup v1 this is `tasks`, which moves one
+/// thread and is much faster than `cgroup.procs`, since that waits for all forks and exits on the machine. The caller
+/// must therefore still be single-threaded.
 #[must_use]
 pub fn entrance(group: &Path) -> PathBuf {
     let of_threads = group.join("tasks");

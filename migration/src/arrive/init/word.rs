@@ -1,4 +1,4 @@
-//! How the processes that found a family tell whoever started them how far they are, or why they stopped.
+//! Progress and error reports from the helper processes that set up a family to their parents.
 
 use std::os::fd::BorrowedFd;
 use std::os::unix::process::ExitStatusExt;
@@ -8,26 +8,26 @@ use crate::causes::in_words;
 use crate::sys::fds;
 use crate::sys::namespaces::{self, ChildPid};
 
-/// Says that all is well so far.
+/// Reports that the current step has succeeded.
 ///
 /// # Errors
-/// When nobody listens any more.
+/// Fails if the other process has closed the socket.
 pub(super) fn say_done(socket: BorrowedFd<'_>) -> Result<(), InitError> {
-    fds::send(socket, &[DONE], None).map_err(InitError::step("telling the process that started this one"))
+    fds::send(socket, &[DONE], None).map_err(InitError::step("sending a status report to the parent process"))
 }
 
-/// Says why a process ends, if something has failed; returns its exit status.
+/// Sends the error text if `result` is an error, and returns the exit status for this process.
 pub(super) fn say_why<T>(socket: BorrowedFd<'_>, result: Result<T, InitError>) -> i32 {
     let Err(error) = result else { return 0 };
-    // Without a listener there is nobody to tell.
+    // If the parent is gone, the error cannot be reported.
     let _ = fds::send(socket, told(&error).as_bytes(), None);
     1
 }
 
-/// Waits for a word of a child, which alone has the other end.
+/// Waits for a report from a child, which must hold the only other end of the socket.
 ///
 /// # Errors
-/// What it says, or how it has ended without a word.
+/// The error that the child reports, or its exit status if it exits without a report.
 pub(super) fn hear(socket: BorrowedFd<'_>, child: ChildPid, what: &'static str) -> Result<(), InitError> {
     let mut said = [0; REASON_BYTES_MAX];
     match fds::receive(socket, &mut said).map_err(InitError::step(what))? {
@@ -40,14 +40,14 @@ pub(super) fn hear(socket: BorrowedFd<'_>, child: ChildPid, what: &'static str) 
 fn how_it_ended(child: ChildPid) -> String {
     match namespaces::wait_child(child) {
         Ok(status) => match status.signal() {
-            Some(signal) => format!("the process for it was killed by signal {signal}"),
-            None => format!("the process for it ended with {}", status.code().unwrap_or(0)),
+            Some(signal) => format!("the helper process was killed by signal {signal}"),
+            None => format!("the helper process exited with status {}", status.code().unwrap_or(0)),
         },
         Err(error) => error.to_string(),
     }
 }
 
-/// What there is to say of an error; what another process has said goes on as it is.
+/// Formats an error for sending. Text received from another helper is forwarded unchanged.
 fn told(error: &InitError) -> String {
     if let InitError::Founding(said) = error {
         return said.clone();
@@ -57,7 +57,7 @@ fn told(error: &InitError) -> String {
     words
 }
 
-/// No text begins with it.
+/// The success message. No error text starts with this byte.
 const DONE: u8 = 1;
 
 const REASON_BYTES_MAX: usize = 1024;

@@ -3,7 +3,7 @@ use std::process::{Child, Command, Stdio};
 use super::*;
 use crate::leave::twins;
 
-/// A python program that has said that it is ready.
+/// Starts a Python script and waits until it reports that it is ready.
 fn python(script: &str) -> Child {
     let mut command = Command::new("python3");
     let mut child =
@@ -14,7 +14,7 @@ fn python(script: &str) -> Child {
 }
 
 fn end(mut child: Child) {
-    // Its children end with it: they read what it holds open.
+    // Closing stdin also ends the script's children, which read from the same pipe.
     drop(child.stdin.take());
     child.wait().unwrap();
 }
@@ -70,7 +70,7 @@ print(end='x', flush=True); os.read(0, 1)",
 
 #[test]
 fn a_child_with_the_same_memory_is_found() {
-    // It runs `getchar`, on a stack of its own.
+    // The child runs `getchar` on its own stack.
     let child = python(
         "import ctypes, os
 libc, stack = ctypes.CDLL(None), ctypes.create_string_buffer(1 << 16)

@@ -1,4 +1,4 @@
-//! Which healing areas threads of a frozen process may still go through.
+//! Determines which recovery areas the threads of a frozen process may still execute.
 
 use std::fs::File;
 use std::io;
@@ -9,15 +9,15 @@ use crate::leave::freeze::Frozen;
 use crate::procfs::MapLine;
 use crate::sys::ptrace::Registers;
 
-/// Where a thread stands.
+/// A thread's instruction and stack pointers.
 #[derive(Clone, Copy, Debug)]
 struct Position {
     rip: u64,
     rsp: u64,
 }
 
-/// Those areas that no thread of a frozen process may still need. A thread that two wardens were killed over, one
-/// behind the other, before it ran at all, goes through the second one's area into that of the first.
+/// Returns the areas that no thread of a frozen process may still need. Areas can form a chain: if two wardens in a row
+/// were killed before a thread ran at all, it passes through the second warden's area into the first one's.
 pub(super) fn unused(
     armed: Vec<HealingArea>,
     frozen: &Frozen,
@@ -42,13 +42,13 @@ pub(super) fn unused(
 }
 
 impl HealingArea {
-    /// Whether a thread that stands there is in the area, or came from it into a signal handler and will return to it.
+    /// Returns whether a thread at this position is in the area, or is in a signal handler that will return to it.
     fn is_used_at(&self, place: Position, memory: &File, maps: &[MapLine]) -> bool {
-        // What cannot be read cannot be ruled out.
+        // If the stack cannot be read, assume that the area is in use.
         self.code().contains(&place.rip) || self.is_awaited_on_stack(place.rsp, memory, maps).unwrap_or(true)
     }
 
-    /// Where it sends a thread on to.
+    /// Returns the position at which the area's recovery code resumes the thread.
     fn leads_to(&self) -> io::Result<Position> {
         let word = |at: usize| {
             let mut bytes = [0; 8];
@@ -57,7 +57,7 @@ impl HealingArea {
         Ok(Position { rip: word(RESUME_AT)?, rsp: word(STACK_AT)? })
     }
 
-    /// Looks on a thread's stack for a signal frame that returns to the area.
+    /// Searches a thread's stack for a signal frame that returns to the area.
     fn is_awaited_on_stack(&self, rsp: u64, memory: &File, maps: &[MapLine]) -> io::Result<bool> {
         let Some(stack) = maps.iter().find(|map| (map.start..map.end).contains(&rsp)) else {
             return Ok(false);
@@ -85,11 +85,11 @@ impl HealingArea {
     }
 }
 
-/// How deep a stack is looked through: the usual limit of a stack.
+/// Maximum amount of stack to search, which is the usual stack size limit.
 const STACK_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
-/// Of a stack that is looked through at a time.
+/// Amount of stack that is read at a time.
 const STACK_PART_BYTES: usize = 64 * 1024;
 
-/// `cs` of 64-bit user code: in a signal frame it stands two words behind `rip`.
+/// The `cs` value of 64-bit user code. In a signal frame it lies two words after `rip`.
 const USER_CODE_SEGMENT: u64 = 0x33;

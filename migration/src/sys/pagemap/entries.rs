@@ -1,5 +1,5 @@
-//! The same answers from the plain entries of `/proc/PID/pagemap`, where the kernel has no `PAGEMAP_SCAN`: one number of
-//! eight bytes for each page, whether there is something or not.
+//! Fallback for kernels without `PAGEMAP_SCAN`: answers the same queries from the plain entries of `/proc/PID/pagemap`,
+//! which has eight bytes for every page, populated or not.
 
 use std::fs::File;
 use std::os::fd::BorrowedFd;
@@ -9,7 +9,8 @@ use std::sync::OnceLock;
 use super::{FILE, PRESENT, Query, Region, SWAPPED, WRITTEN, ZERO};
 use crate::sys::{Errno, uffd};
 
-/// What was written is found first and protected then, so a write in between is found once more, and none is missed.
+/// Scans the range by reading its entries. Written pages are found first and write-protected afterwards, so a write in
+/// between affects only pages that are reported anyway.
 pub(super) fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Result<Vec<Region>, Errno> {
     let known = WRITTEN | FILE | PRESENT | SWAPPED | ZERO;
     if (query.mask | query.any_of | query.returned) & !known != 0 {
@@ -55,14 +56,14 @@ fn categories(entry: u64, zero_frame: u64) -> u64 {
     has(63, PRESENT) | has(62, SWAPPED) | has(61, FILE) | written | if is_zero { ZERO } else { 0 }
 }
 
-/// The page that the kernel shows wherever nothing was ever written; 0 if this process may not know it.
+/// Returns the frame number of the kernel's shared zero page, or 0 if this process may not read frame numbers.
 fn zero_frame() -> u64 {
     static FRAME_OF_ZERO: OnceLock<u64> = OnceLock::new();
     *FRAME_OF_ZERO.get_or_init(|| frame_of_unwritten().unwrap_or(0))
 }
 
-/// The frame of a page that nobody can ever have written. Memory of an allocator would not do: it may have been used, and
-/// a frame that is given to a program later would be taken for zeros.
+/// Finds the zero page's frame by reading from a fresh read-only mapping. Heap memory would not do: it may have been
+/// written, and its frame, once reused by a program, would be mistaken for zeros.
 fn frame_of_unwritten() -> Option<u64> {
     let (size, flags) = (PAGE_BYTES, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
     // SAFETY: a new mapping at an address of the kernel's choice touches no other memory.
@@ -75,7 +76,7 @@ fn frame_of_unwritten() -> Option<u64> {
     let mut entry = [0; ENTRY_BYTES];
     let at = page as u64 / PAGE * ENTRY_BYTES as u64;
     let read = File::open("/proc/self/pagemap").and_then(|own| own.read_exact_at(&mut entry, at));
-    // SAFETY: nobody else knows the mapping.
+    // SAFETY: nothing else refers to the mapping.
     unsafe { libc::munmap(page, size) };
     let entry = u64::from_le_bytes(entry);
     (read.is_ok() && entry & 1 << 63 != 0).then_some(entry & FRAME)
@@ -84,7 +85,7 @@ fn frame_of_unwritten() -> Option<u64> {
 const PAGE: u64 = 4096;
 const PAGE_BYTES: usize = 4096;
 const ENTRY_BYTES: usize = 8;
-/// 256 MiB of memory.
+/// Number of entries per read, which covers 256 MiB of memory.
 const ENTRIES_AT_ONCE: usize = 1 << 16;
 const FRAME: u64 = (1 << 55) - 1;
 

@@ -1,5 +1,5 @@
-//! Which pages of a process hold what: `PAGEMAP_SCAN` on `/proc/PID/pagemap` (Linux 6.7, admin-guide/mm/pagemap.rst), or
-//! its [entries].
+//! Queries the state of a process's pages with `PAGEMAP_SCAN` on `/proc/PID/pagemap` (Linux 6.7,
+//! admin-guide/mm/pagemap.rst), or from the file's plain [entries] on older kernels.
 
 mod entries;
 
@@ -23,11 +23,11 @@ pub const SWAPPED: u64 = 1 << 4;
 /// The page is the kernel's shared zero page.
 pub const ZERO: u64 = 1 << 5;
 
-/// The page was made to fault by `madvise(MADV_GUARD_INSTALL)` (told since Linux 6.16). Looks swapped, and nobody can read it. The
-/// stacks of threads end with such pages from glibc 2.42 on.
+/// The page is a guard page from `madvise(MADV_GUARD_INSTALL)` (reported since Linux 6.16). It appears as swapped and
+/// cannot be read. From glibc 2.42 on, thread stacks end with such pages.
 const GUARD: u64 = 1 << 8;
 
-/// The category of guard pages, or none where the kernel does not know it.
+/// Returns the category bit for guard pages, or 0 if the kernel does not report them.
 #[must_use]
 pub fn guard() -> u64 {
     static KNOWN: OnceLock<bool> = OnceLock::new();
@@ -39,7 +39,7 @@ pub fn guard() -> u64 {
     if is_known && kernel::tracks_writes() { GUARD } else { 0 }
 }
 
-/// The same query for all but guard pages.
+/// Returns the query changed to exclude guard pages.
 #[must_use]
 pub fn without_guards(query: Query<'_>) -> Query<'_> {
     let guard = guard();
@@ -50,28 +50,28 @@ pub fn without_guards(query: Query<'_>) -> Query<'_> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Region {
-    /// First byte.
+    /// Start address.
     pub start: u64,
-    /// One past the last byte.
+    /// End address (exclusive).
     pub end: u64,
-    /// Of the categories asked for.
+    /// The categories of the pages, limited to those in [`Query::returned`].
     pub categories: u64,
 }
 
-/// What to look for. A page matches when `(categories ^ inverted) & mask == mask` and, if `any_of` is not zero, one
-/// of those is set too.
+/// A page filter. A page matches if `(categories ^ inverted) & mask == mask` and, unless `any_of` is zero, one of those
+/// categories is set too.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Query<'a> {
-    /// Categories whose sense is turned round before the test.
+    /// Categories that are negated before the test.
     pub inverted: u64,
-    /// All of these must be set.
+    /// Categories that must all be set.
     pub mask: u64,
-    /// At least one of these must be set, unless zero.
+    /// Categories of which at least one must be set; zero means no such condition.
     pub any_of: u64,
-    /// Which ones are returned; runs are split where these differ.
+    /// Categories to report. Regions are split where these differ.
     pub returned: u64,
-    /// Write-protect the matching pages in the same pass, which this userfaultfd tracks. Fails where the range is not
-    /// tracked, so that a page which is dirty and untracked cannot be overlooked.
+    /// If set, write-protects the matching pages in the same pass, using this userfaultfd. The scan then fails if the
+    /// range is not tracked, so that a dirty but untracked page cannot be overlooked.
     pub protect: Option<BorrowedFd<'a>>,
 }
 
@@ -98,10 +98,10 @@ struct ScanArg {
     return_mask: u64,
 }
 
-/// All matching regions of `[start, end)` in the process whose pagemap this is.
+/// Returns all matching regions of `[start, end)` in the process that `pagemap` belongs to.
 ///
 /// # Errors
-/// The kernel's; as said at [`Query::protect`].
+/// The kernel's error, also for an untracked range; see [`Query::protect`].
 pub fn scan(pagemap: &File, start: u64, end: u64, query: Query<'_>) -> Result<Vec<Region>, Errno> {
     if kernel::tracks_writes() {
         scan_anew::<REGIONS_PER_CALL>(pagemap, start, end, query)

@@ -1,58 +1,58 @@
-//! What a guest warden does with a family, and when: the side of the handoff that obeys.
+//! The guest warden's side of the handoff protocol: a state machine that executes home's requests.
 
 use transport::Epoch;
 
 use super::{Answer, Ask, Digest};
 
-/// How far the family is here.
+/// The state of the family on this guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum State {
-    /// Nothing was asked yet.
+    /// No request has been executed yet.
     Empty,
-    /// There is room for it.
+    /// The guest is ready to receive the family.
     Prepared(Epoch),
-    /// It is complete and has never run here.
+    /// The family is fully restored but has not run here yet.
     Accepted(Epoch, Digest),
-    /// It runs, and its calls are of this epoch.
+    /// The family is running, and its system calls carry this epoch.
     Runs(Epoch),
-    /// It stands still.
+    /// The family is frozen.
     Stopped(Epoch),
-    /// It stands still, and all of it is on its way.
+    /// The family is frozen, and its complete state has been sent.
     Taken(Epoch, Digest),
-    /// It is not here any more, and never will be again.
+    /// The family has been discarded here. This state is final.
     Ended,
 }
 
-/// What happens to a guest warden.
+/// An input to the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
-    /// Home asks for something.
+    /// A request from home.
     Asked(Ask),
-    /// Its hands have done it. Of [`Ask::Take`] and [`Ask::Accept`], what came of it.
+    /// The driver has completed a request. [`HandoffRequest::Take`] and [`HandoffRequest::Accept`] yield a digest.
     Did(Ask, Option<Digest>),
-    /// They could not.
+    /// The driver failed to execute a request.
     CouldNot(Ask),
-    /// Home refuses the calls of this epoch: another one counts. (A home warden says so by [`Ask::Discard`], or by the end
-    /// of its connection.)
+    /// Home rejects system calls with this epoch because a newer one is current. A home warden signals this with
+    /// [`HandoffRequest::Discard`] or by closing its connection.
     Fenced(Epoch),
 }
 
-/// What is to be done about it.
+/// An output of the state machine, for the driver to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// Its hands begin with this. [`Ask::GoOn`] puts an end to whatever they are at.
+    /// Start executing this request. [`HandoffRequest::Resume`] cancels any request in progress.
     Do(Ask),
-    /// Home is answered.
+    /// Send this reply to home.
     Say(Answer),
-    /// The family here ends, and the warden with it.
+    /// Kill the family on this guest and exit the warden.
     End,
 }
 
-/// The state machine of one guest warden.
+/// The handoff state machine of one guest warden.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Keeper {
     state: State,
-    /// What its hands are at.
+    /// The request that the driver is executing.
     busy: Option<Ask>,
 }
 
@@ -63,19 +63,19 @@ impl Default for Keeper {
 }
 
 impl Keeper {
-    /// How far it is.
+    /// Returns the current state.
     #[must_use]
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// What its hands are at.
+    /// Returns the request that the driver is executing.
     #[must_use]
     pub fn busy(&self) -> Option<Ask> {
         self.busy
     }
 
-    /// The epoch of its calls; `None` unless the family runs.
+    /// Returns the epoch of the family's system calls, or `None` if it is not running.
     #[must_use]
     pub fn runs_in(&self) -> Option<Epoch> {
         match self.state {
@@ -84,19 +84,19 @@ impl Keeper {
         }
     }
 
-    /// The epoch of what is here; `None` before there is room for anything, and after its end.
+    /// Returns the epoch of the family on this guest, or `None` before it is prepared and after it is discarded.
     #[must_use]
     pub fn epoch(&self) -> Option<Epoch> {
         self.state.epoch()
     }
 
-    /// Whether the family has run here, or does.
+    /// Returns whether the family is running or has run here.
     #[must_use]
     pub fn has_run(&self) -> bool {
         matches!(self.state, State::Runs(_) | State::Stopped(_) | State::Taken(..))
     }
 
-    /// One event; what to do about it, in this order.
+    /// Handles one event and returns the actions to perform, in order.
     pub fn step(&mut self, event: Event) -> Vec<Action> {
         match event {
             Event::Asked(ask) => self.asked(ask),
@@ -108,7 +108,7 @@ impl Keeper {
                 self.busy = None;
                 vec![Action::Say(Answer::Failed(ask))]
             }
-            // Of something that was called off.
+            // The result of a request that was cancelled.
             Event::Did(..) | Event::CouldNot(_) => Vec::new(),
             Event::Fenced(epoch) if self.runs_in() == Some(epoch) => self.end(),
             Event::Fenced(_) => Vec::new(),
@@ -134,7 +134,7 @@ impl Keeper {
             }
             (Ask::Start(asked), State::Accepted(epoch, _)) if asked == epoch => self.run(ask, epoch),
             (Ask::Start(asked), State::Runs(epoch)) if asked == epoch => say(Answer::Runs(epoch)),
-            // Of a stop that has not come yet, nothing is to be seen: it will find another epoch.
+            // A delayed `Stop` that arrives later is ignored, because its epoch no longer matches.
             (
                 Ask::GoOn { former, epoch },
                 State::Runs(present) | State::Stopped(present) | State::Taken(present, _),
@@ -143,7 +143,7 @@ impl Keeper {
             (Ask::Discard(epoch), state) if state.epoch().is_none_or(|present| present <= epoch) => {
                 self.end()
             }
-            // Late, or of a life that is over.
+            // The request is late, or belongs to an old epoch.
             _ => Vec::new(),
         }
     }
@@ -181,9 +181,9 @@ impl Keeper {
                 self.state = State::Accepted(epoch, digest);
                 say(Answer::Accepted(epoch, digest))
             }
-            // It came to something else than was sent: it must not run.
+            // The digest is missing or differs from what was sent, so the family must not run.
             (Ask::Accept(..) | Ask::Take(_), _) => say(Answer::Failed(ask)),
-            // These are done by the time they are begun.
+            // These requests take effect as soon as they are issued.
             (Ask::Start(_) | Ask::GoOn { .. } | Ask::Discard(_), _) => Vec::new(),
         }
     }

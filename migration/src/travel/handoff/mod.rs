@@ -1,11 +1,11 @@
-//! What home asks of whoever keeps a family, and what is answered: the vocabulary of the handoff.
+//! The requests and replies of the handoff protocol, with which home moves a family from one location to another.
 //!
-//! Home alone decides. It asks one *seat* at a time for one *deed*; each seat does what it is asked at most once,
-//! however often it hears of it, and answers again when it is asked again. So nothing here needs the network to keep
-//! order, to deliver, or to deliver once.
+//! Only home makes decisions. It sends one request at a time to one *location*. A location executes each request at
+//! most once, however often it receives it, and repeats its reply to a repeated request. The protocol therefore
+//! tolerates lost, duplicated and reordered messages.
 //!
 //! ```text
-//!        the next seat (epoch n)         home                  the present seat (epoch p)
+//! destination location (epoch n)         home                  source location (epoch p)
 //!              │◀───── Prepare(n) ────────│
 //!              │────── Prepared(n) ──────▶│
 //!              │                          │────── Copy(p) ──────────▶│   the family runs on
@@ -21,14 +21,14 @@
 //!              │────── Runs(n) ──────────▶│
 //!              │                          │────── Discard(p) ───────▶│
 //! ```
-//! Whatever goes wrong before the commit is undone by `GoOn(p, u)` with another new epoch u, so that a late `Stop(p)`
-//! finds nobody. Whatever goes wrong after it, and before the family has done anything there, likewise. A present seat that
-//! was asked for nothing yet needs not be told.
+//! A failure before the commit is rolled back by `Resume(p, u)` with another new epoch u, so that a late `Stop(p)` is
+//! ignored. The same applies to a failure after the commit, as long as the family has done nothing at the destination.
+//! A source that has not received any request yet needs no rollback.
 //!
-//! Home itself is a seat: what it asks of itself are its own hands' deeds.
+//! Home is a location too. It executes the requests to itself directly.
 //!
-//! The wardens' messages carry the image as well. What the home warden does is what its residence says
-//! (`ipc_home::residence`, with the reasons of all this), and what the guest warden does is what its [`Keeper`] says.
+//! The wardens' actual messages also carry the image. The home warden is driven by the placement state machine
+//! (`ipc_home::residence`, which also explains the design), and the guest warden by [`GuestHandoff`].
 
 mod keeper;
 
@@ -37,71 +37,71 @@ use transport::Epoch;
 
 pub use keeper::{Action, Event, Keeper, State};
 
-/// Where a family may be.
+/// A place where a family can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Seat {
-    /// Its home node.
+    /// The family's home node.
     Home,
     /// A guest warden.
     Guest(Incarnation),
 }
 
-/// One life of one guest warden: a node that has been started again, or is visited again, is another one. What is
-/// said to one is never heard by the next.
+/// Identifies one instance of a guest warden. A node that is restarted or visited again gets a new incarnation, which
+/// never receives messages addressed to an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
-/// Stands for everything that makes a family what it is at one instant: equal digests, equal families.
+/// Digest of a family's complete state at one instant. Equal digests mean equal states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Digest(pub u64);
 
-/// From home to a seat.
+/// A request from home to a location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Ask {
-    /// Make room for a family that may run here in this epoch.
+    /// Prepare to receive a family that may run here in this epoch.
     Prepare(Epoch),
-    /// Send memory to the next seat while the family runs.
+    /// Pre-copy memory to the destination while the family runs.
     Copy(Epoch),
     /// Stop every thread.
     Stop(Epoch),
-    /// Send everything that is still missing there.
+    /// Send all state that the destination still lacks.
     Take(Epoch),
-    /// Make the family out of what has come.
+    /// Restore the family from the received state, which must match this digest.
     Accept(Epoch, Digest),
-    /// It counts here from now on: let it run.
+    /// Home has committed this epoch: run the family.
     Start(Epoch),
-    /// It goes on here after all, in an epoch of its own.
+    /// The migration was aborted: continue to run the family here, in a new epoch.
     GoOn {
-        /// What it was asked to leave.
+        /// The epoch in which the aborted migration started.
         former: Epoch,
-        /// What counts from now on.
+        /// The new epoch.
         epoch: Epoch,
     },
-    /// It is elsewhere: end what is here of this epoch or an earlier one.
+    /// The family runs elsewhere: kill the local copy if its epoch is this one or older.
     Discard(Epoch),
 }
 
-/// From a seat to home.
+/// A reply from a location to home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Answer {
-    /// There is room.
+    /// The location is ready to receive the family.
     Prepared(Epoch),
-    /// What is left changes as fast as it can be sent.
+    /// Pre-copy has finished: the remaining pages change as fast as they can be sent.
     Copied(Epoch),
-    /// Every thread stands still.
+    /// All threads are stopped.
     Stopped(Epoch),
-    /// Everything is on its way; this is what it must come to.
+    /// All state has been sent. The destination must compute this digest.
     Taken(Epoch, Digest),
-    /// The family is complete.
+    /// The family is fully restored.
     Accepted(Epoch, Digest),
-    /// It runs.
+    /// The family is running.
     Runs(Epoch),
-    /// It cannot be done; what was asked before still holds.
+    /// The request failed. Earlier requests remain in effect.
     Failed(Ask),
 }
 
 impl Ask {
-    /// The step's name, for logs and tests.
+    /// Returns the name of the request, for logs and tests.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -116,7 +116,7 @@ impl Ask {
         }
     }
 
-    /// Whether this is an answer to it, good or bad.
+    /// Returns whether `reply` is a success or failure reply to this request.
     #[must_use]
     pub fn is_answered_by(self, answer: Answer) -> bool {
         match (self, answer) {
@@ -135,7 +135,7 @@ impl Ask {
 }
 
 impl Answer {
-    /// As [`Ask::name`].
+    /// Returns the name of the reply, for logs and tests.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

@@ -1,4 +1,4 @@
-//! `fcntl`, by command.
+//! The table of `fcntl` commands.
 
 use super::commands;
 

@@ -1,13 +1,14 @@
-//! `ioctl`, by command.
+//! The table of `ioctl` commands.
 
 use super::commands;
 use crate::vocabulary::{Arg, Len};
 
-/// What a command without a row moves, as its number says it: direction and size by the kernel's `_IOC` scheme.
+/// Derives the operand of a command that is not in the table from the direction and size in its number (the `_IOC`
+/// scheme).
 ///
-/// A command that says nothing is refused, and so are the families whose structures hold further pointers, which
-/// home's kernel would follow in the deputy's memory. All buffers are in-and-out, so what the kernel leaves
-/// untouched comes back as it was.
+/// Returns `None` for a command that encodes neither, and for ioctl families whose structures contain pointers, which
+/// home's kernel would follow in the deputy's memory. Output buffers are copied in both directions, so bytes that the
+/// kernel does not write are preserved.
 pub(super) fn by_encoding(code: u32) -> Option<Arg> {
     let direction = code >> 30;
     let size = code >> 16 & 0x3fff;
@@ -22,7 +23,8 @@ pub(super) fn by_encoding(code: u32) -> Option<Arg> {
     }
 }
 
-/// Whether the number of a command is known to tell all that it moves. Others may lie, as `TUNSETIFF` does, or hold pointers.
+/// Returns whether the command number is known to describe its operand fully. Other commands may encode a wrong size,
+/// as `TUNSETIFF` does, or contain pointers.
 pub(super) fn is_as_encoded(code: u32) -> bool {
     let [number, family, ..] = code.to_le_bytes();
     // Terminals, but not TUN; timestamps of sockets; BLKGETSIZE64; RNDGETENTCNT; FS_IOC_FSGETXATTR and FS_IOC_FSSETXATTR.

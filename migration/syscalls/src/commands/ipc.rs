@@ -1,8 +1,9 @@
-//! `semctl` and `msgctl`, by command.
+//! The tables of `semctl` and `msgctl` commands.
 
 use super::commands;
 
-// GETALL and SETALL move an array whose length only the kernel knows; a guess would overwrite the program's memory.
+// GETALL and SETALL copy an array whose length only the kernel knows; a wrong guess would overwrite the program's
+// memory.
 commands! { SEMCTL:
     0  IPC_RMID     Home => World, Val;
     1  IPC_SET      Home => World, In(Bytes(104));

@@ -1,4 +1,4 @@
-//! `prctl`, by option. What has no row gets `EINVAL`, as from a kernel that does not know the option.
+//! The table of `prctl` options. The errno for options that are not listed is `EINVAL`, as on a kernel that lacks them.
 
 use super::commands;
 

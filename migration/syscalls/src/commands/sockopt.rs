@@ -1,6 +1,7 @@
-//! `setsockopt` and `getsockopt`, by level and option.
+//! The table of `setsockopt` and `getsockopt` options, keyed by level and option.
 //!
-//! What the value is stands in the rows of the two calls: for every option it is as many bytes as the program says.
+//! The rows of the two system calls describe the value: for every option it is a buffer of the length that the program
+//! passes.
 
 use crate::at_home::Reach;
 
@@ -12,7 +13,8 @@ struct SocketOption {
     reach: Reach,
 }
 
-/// How far a call with these arguments reaches at home; an option without a row may do anything.
+/// Returns the resources that a call with these arguments can affect. An option that is not in the table is assumed to
+/// affect anything.
 #[must_use]
 pub fn reach(args: &[u64; 6]) -> Reach {
     let wanted = (super::low(args[1]), super::low(args[2]));
@@ -20,23 +22,23 @@ pub fn reach(args: &[u64; 6]) -> Reach {
     found.map_or(Reach::World, |at| OPTIONS[at].reach)
 }
 
-/// Whether the value of this option, which has a row, points to more that the kernel reads or writes.
+/// Returns whether this is a listed option whose value contains pointers that the kernel follows.
 #[must_use]
 pub fn has_pointers(args: &[u64; 6]) -> bool {
     let wanted = (super::low(args[1]), super::low(args[2]));
     OPTIONS.iter().any(|option| (option.level, option.code) == wanted && option.reach == Reach::World)
 }
 
-/// Writes the table as `level option name => reach;`.
+/// Defines the table from rows `level option name => reach;`.
 macro_rules! options {
     ($($level:literal $code:literal $name:ident => $reach:ident;)*) => {
         const OPTIONS: &[SocketOption] =
             &[$(SocketOption { level: $level, code: $code, reach: Reach::$reach }),*];
-        $(const _: () = assert!(libc::$name == $code, "an option has another number");)*
+        $(const _: () = assert!(libc::$name == $code, "a socket option's number differs from its libc constant");)*
     };
 }
 
-// Those that have the kernel read or write where their value points to reach further than their socket.
+// Options whose value contains pointers that the kernel follows are `World`, because they affect more than the socket.
 options! {
     0  1   IP_TOS                 => Open;
     0  2   IP_TTL                 => Open;

@@ -1,4 +1,5 @@
-//! Calls 0 to 99. The columns stand in `table.rs`, their words in `vocabulary.rs`, `at_home.rs` and `rest.rs`.
+//! System calls 0 to 99. `table.rs` describes the columns; `vocabulary.rs`, `at_home.rs` and `rest.rs` define their
+//! values.
 
 use super::rows;
 

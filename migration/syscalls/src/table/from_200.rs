@@ -1,4 +1,5 @@
-//! Calls 200 to 299. The columns stand in `table.rs`, their words in `vocabulary.rs`, `at_home.rs` and `rest.rs`.
+//! System calls 200 to 299. `table.rs` describes the columns; `vocabulary.rs`, `at_home.rs` and `rest.rs` define their
+//! values.
 
 use super::rows;
 

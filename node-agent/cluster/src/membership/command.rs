@@ -1,4 +1,4 @@
-//! What changes who belongs to the cluster, and why it may not.
+//! Membership commands, and the reasons why they can be refused.
 
 use std::net::SocketAddr;
 
@@ -9,102 +9,102 @@ use transport::NodeId;
 use super::rotation::Step;
 use super::{NODES_MAX, Node, TOKENS_MAX, Token};
 
-/// A change of the membership.
+/// A command that changes the membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// The first command of a cluster: its first server, and whoever else is known.
+    /// The first command of a cluster, which adds its first server and any other known nodes.
     Found {
-        /// By their keys, named as in their certificates.
+        /// The initial nodes by ID, with the names from their certificates.
         nodes: Vec<(NodeId, Node)>,
-        /// Those that were made before the cluster agreed on anything.
+        /// Join tokens that were created before the Raft log existed.
         tokens: Vec<Token>,
     },
-    /// A join token was made.
+    /// Adds a join token.
     AddToken {
-        /// Now, in seconds since 1970-01-01 UTC: what expired long ago is forgotten.
+        /// Current time in seconds since the Unix epoch, used to drop tokens that expired long ago.
         now_s: u64,
-        /// The token.
+        /// The new token.
         token: Token,
     },
-    /// A join token is no good any more.
+    /// Revokes a join token.
     RevokeToken {
-        /// The first bytes of the token, by which it is known.
+        /// Token ID: the first bytes of the token.
         id: [u8; 4],
     },
-    /// Somebody showed a good token; it is used, and its user belongs to the cluster under this name.
+    /// Admits a node that presented a valid token under this name, and marks the token as used.
     Admit {
-        /// Which token.
+        /// ID of the token.
         token: [u8; 4],
-        /// From the key that the authority is about to certify.
+        /// Node ID, derived from the key that the CA is about to certify.
         id: NodeId,
-        /// As it will stand in the certificate.
+        /// Node name, as it will appear in the certificate.
         name: String,
     },
-    /// A node's agent listens here now.
+    /// Sets the address at which a node's agent listens.
     Listen {
-        /// Which node.
+        /// Node ID.
         id: NodeId,
-        /// The address and port.
+        /// IP address and UDP port.
         addr: SocketAddr,
     },
-    /// A node leaves, or is made to, for good.
+    /// Permanently removes a node, voluntarily or by force.
     Remove {
-        /// The node that leaves.
+        /// The node to remove.
         id: NodeId,
     },
-    /// Another authority is to take over.
+    /// Starts a rotation to a new CA.
     Rotate {
-        /// Its certificate, PEM.
+        /// The new CA's certificate, in PEM format.
         authority_pem: String,
     },
-    /// A node has done what a step of a rotation asks for.
+    /// Confirms that a node has completed a step of a CA rotation.
     Follow {
-        /// Which node.
+        /// Node ID.
         id: NodeId,
-        /// Which rotation.
+        /// Number of the rotation.
         number: u32,
-        /// Which step.
+        /// The completed step.
         step: Step,
     },
-    /// A server is to be one no more. It stays in the cluster until the others can do without its vote, and is removed
-    /// then: cut off at once, it could not hand over.
+    /// Demotes a Raft server. It stays in the cluster until the others no longer need its vote and is removed then,
+    /// because it could not hand over if it were cut off immediately.
     Retire {
-        /// The server.
+        /// The server to demote.
         id: NodeId,
     },
 }
 
-/// Why a change was not made.
+/// The reason why a membership command was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Refused {
-    /// The cluster has its first server already.
-    #[error("the cluster was founded already")]
+    /// The cluster already has its first server.
+    #[error("the cluster is already initialized")]
     Founded,
-    /// No such node belongs to the cluster.
+    /// The node is not a member of the cluster.
     #[error("no such node belongs to the cluster")]
     UnknownNode,
-    /// The name is taken.
+    /// Another node already has this name.
     #[error("the cluster has a node named {0} already")]
     NameTaken(String),
-    /// The node was removed, or its number is that of another.
-    #[error("this key belonged to a node that was removed, or has its number; join again to get another")]
+    /// The node was removed, or its number collides with another node's.
+    #[error("this key belongs to a removed node, or its node number is taken; join again to get a new key")]
     Gone,
-    /// There is no such token.
+    /// The join token is unknown.
     #[error("there is no such join token")]
     UnknownToken,
-    /// The token was used.
+    /// The join token has already been used.
     #[error("the join token was used already")]
     TokenUsed,
-    /// There are too many tokens.
-    #[error("{TOKENS_MAX} join tokens wait to be used: let some of them expire")]
+    /// The limit of stored join tokens is reached.
+    #[error("the limit of {TOKENS_MAX} join tokens is reached; wait for some to expire")]
     TooManyTokens,
-    /// There are too many nodes.
-    #[error("the cluster has {NODES_MAX} nodes, and takes no more")]
+    /// The limit of nodes is reached.
+    #[error("the cluster already has the maximum of {NODES_MAX} nodes")]
     TooManyNodes,
-    /// Without it nothing could be agreed any more.
-    #[error("it is the only server: make another one first (homing token create --role server)")]
+    /// The node is the last Raft server, without which nothing could be committed.
+    #[error("it is the only server: add another one first (homing token create --role server)")]
     LastServer,
-    /// One authority takes over after the other.
-    #[error("another authority is taking over already")]
+    /// Only one CA rotation can be in progress at a time.
+    #[error("a CA rotation is already in progress")]
     Rotating,
 }

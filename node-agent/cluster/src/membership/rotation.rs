@@ -1,52 +1,54 @@
-//! Another authority takes over, and at no moment two nodes do not know each other.
+//! CA rotation, in steps that keep every pair of nodes able to authenticate each other.
 //!
-//! Every node first trusts both, then shows a certificate of the new one, and in the end forgets the old one. The cluster
-//! agrees on the next step when every node has told that it has taken the present one. Who is lost is waited for, or removed.
+//! Every node first trusts both CAs, then presents a certificate from the new one, and finally drops the old one. The
+//! cluster commits the next step when every node has confirmed the current one. An unreachable node blocks the rotation
+//! until it returns or is removed.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use transport::NodeId;
 
-/// How far the latest rotation is.
+/// The progress of the latest CA rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rotation {
-    /// Which rotation of the cluster: what a node told about an earlier one does not count.
+    /// Sequence number of the rotation. Confirmations for an earlier rotation are ignored.
     pub number: u32,
-    /// The certificate of the one that is replaced, PEM. The cluster has never agreed on its first: each node's files name it.
+    /// PEM certificate of the CA being replaced. `None` for the cluster's first CA, which is only in each node's files.
     pub former_pem: Option<String>,
-    /// The new authority's certificate, PEM.
+    /// PEM certificate of the new CA.
     pub authority_pem: String,
-    /// What every node is to do now.
+    /// The step that every node must complete now.
     pub step: Step,
     followed: BTreeSet<NodeId>,
 }
 
-/// What every node is to do.
+/// A step of a CA rotation that every node must complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Step {
-    /// Know others by the new authority, too.
+    /// Trust the new CA in addition to the old one.
     Trust,
-    /// Show a certificate of the new authority.
+    /// Present a certificate from the new CA.
     Show,
-    /// Forget the old authority: nobody shows its certificates any more.
+    /// Stop trusting the old CA, whose certificates no node presents any more.
     Forget,
 }
 
 impl Rotation {
-    /// The one after `last`, which is over.
+    /// Starts the rotation that follows `last`, which must be complete.
     pub(super) fn after(last: Option<Rotation>, authority_pem: String) -> Rotation {
         let (number, former_pem) = last.map_or((1, None), |last| (last.number + 1, Some(last.authority_pem)));
         Rotation { number, former_pem, authority_pem, step: Step::Trust, followed: BTreeSet::new() }
     }
 
-    /// Whether there is anything left that has to be waited for.
+    /// Returns whether the rotation has reached its last step, so that nothing remains to wait for.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.step == Step::Forget
     }
 
-    /// The certificates by which a node is to know the others now, PEM. `first_pem` is that of the cluster's first authority.
+    /// Returns the PEM certificates of the CAs that nodes must currently trust. `first_pem` is that of the cluster's
+    /// first CA.
     #[must_use]
     pub fn trusted_pem(&self, first_pem: &str) -> String {
         match self.step {
@@ -57,20 +59,20 @@ impl Rotation {
         }
     }
 
-    /// Whether this node has taken the present step.
+    /// Returns whether a node has confirmed the current step.
     #[must_use]
     pub fn has_followed(&self, id: NodeId) -> bool {
         self.followed.contains(&id)
     }
 
-    /// A node has taken a step; late and repeated news changes nothing.
+    /// Records that a node has completed a step. Late and duplicate confirmations have no effect.
     pub(super) fn follow(&mut self, id: NodeId, number: u32, step: Step) {
         if (self.number, self.step) == (number, step) && !self.is_over() {
             self.followed.insert(id);
         }
     }
 
-    /// Goes on if all of them have taken the present step.
+    /// Advances to the next step if all `nodes` have confirmed the current one. Returns whether it did.
     pub(super) fn go_on<'a>(&mut self, mut nodes: impl Iterator<Item = &'a NodeId>) -> bool {
         if self.is_over() || nodes.any(|id| !self.followed.contains(id)) {
             return false;

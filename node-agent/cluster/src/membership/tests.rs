@@ -12,7 +12,7 @@ fn server(name: &str) -> Node {
     Node { name: name.into(), addr: None, role: Role::Server }
 }
 
-/// A cluster of alpha, with three tokens: 1 and 2 for nodes, 3 for a server.
+/// Returns a cluster with the server alpha and three tokens: 1 and 2 for nodes, 3 for a server.
 fn founded() -> Membership {
     let mut membership = Membership::default();
     let tokens = vec![token(1, Role::Node), token(2, Role::Node), token(3, Role::Server)];
@@ -106,7 +106,7 @@ fn an_authority_is_forgotten_only_when_nobody_needs_it() {
     assert_eq!(membership.apply(rotate("third")), Err(Refused::Rotating));
     let step = |membership: &Membership| membership.rotation().unwrap().step;
     follow(&mut membership, 1, 1, Step::Trust);
-    // What comes twice, too early or from another rotation does not count for somebody else.
+    // Duplicate, early or outdated confirmations do not count for another node.
     follow(&mut membership, 1, 1, Step::Trust);
     follow(&mut membership, 2, 1, Step::Show);
     follow(&mut membership, 2, 0, Step::Trust);
@@ -116,10 +116,10 @@ fn an_authority_is_forgotten_only_when_nobody_needs_it() {
     assert_eq!(
         membership.tokens().keys().collect::<Vec<_>>(),
         [&[1; 4]],
-        "the others name the old authority"
+        "unused tokens name the old CA and must be dropped"
     );
 
-    // Who joins meanwhile has to follow as well, and who is removed is not waited for.
+    // A node that joins during the rotation must confirm too, and a removed node is not waited for.
     membership.apply(Command::AddToken { now_s: 0, token: token(4, Role::Node) }).unwrap();
     admit(&mut membership, 4, 3, "charlie").unwrap();
     follow(&mut membership, 1, 1, Step::Show);

@@ -1,11 +1,11 @@
-//! Arrays of tasks, written as Slurm does: `0-99%8`.
+//! Task arrays in Slurm's syntax, such as `0-99%8`.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// The tasks of an array: from `first` to `last` by `step`, so many of them at once.
+/// The indices of a task array, from `first` to `last` by `step`, with an optional concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Array {
     first: u32,
@@ -15,37 +15,37 @@ pub struct Array {
 }
 
 impl Array {
-    /// Tasks 0 to `count` - 1.
+    /// Creates an array with the indices 0 to `count` - 1.
     #[must_use]
     pub fn of(count: u32, at_once: Option<u32>) -> Option<Array> {
         Array { first: 0, last: count.checked_sub(1)?, step: 1, at_once }.checked().ok()
     }
 
-    /// The index of the first task.
+    /// Returns the index of the first task.
     #[must_use]
     pub fn first(&self) -> u32 {
         self.first
     }
 
-    /// The index that follows `index`.
+    /// Returns the index that follows `index`, if there is one.
     #[must_use]
     pub fn next(&self, index: u32) -> Option<u32> {
         index.checked_add(self.step).filter(|next| *next <= self.last)
     }
 
-    /// True if it has such a task.
+    /// Returns whether the array has a task with this index.
     #[must_use]
     pub fn contains(&self, index: u32) -> bool {
         (self.first..=self.last).contains(&index) && (index - self.first).is_multiple_of(self.step)
     }
 
-    /// How many tasks it has.
+    /// Returns the number of tasks.
     #[must_use]
     pub fn count(&self) -> u32 {
         (self.last - self.first) / self.step + 1
     }
 
-    /// How many may run at once.
+    /// Returns the maximum number of tasks that may run concurrently.
     #[must_use]
     pub fn at_once(&self) -> Option<u32> {
         self.at_once
@@ -53,16 +53,16 @@ impl Array {
 
     pub(super) fn checked(self) -> Result<Array, String> {
         if self.step == 0 {
-            return Err("the step of an array is at least 1".into());
+            return Err("the step of an array must be at least 1".into());
         }
         if self.first > self.last {
-            return Err(format!("an array goes up, not from {} to {}", self.first, self.last));
+            return Err(format!("an array range must be ascending, not from {} to {}", self.first, self.last));
         }
         if self.at_once == Some(0) {
             return Err("at least 1 task must be allowed to run at once".into());
         }
         if (self.last - self.first) / self.step >= ARRAY_TASKS_MAX {
-            return Err(format!("an array has at most {ARRAY_TASKS_MAX} tasks"));
+            return Err(format!("an array can have at most {ARRAY_TASKS_MAX} tasks"));
         }
         Ok(self)
     }
@@ -87,13 +87,13 @@ impl FromStr for Array {
             Some((Ok((number(first)?, number(last)?, step)), at_once))
         };
         let (range, at_once) = parse()
-            .ok_or_else(|| format!("`{text}` is no array such as 5, 1,2,3, 0-99, 0-99%8 or 0-90:10"))?;
+            .ok_or_else(|| format!("`{text}` is not a valid array such as 5, 1,2,3, 0-99, 0-99%8 or 0-90:10"))?;
         let (first, last, step) = range?;
         Array { first, last, step, at_once }.checked()
     }
 }
 
-/// First, last and step of indices with commas between them; the outer `None` is for what is no such list.
+/// Parses comma-separated indices into first, last and step. The outer `None` means that the text is not such a list.
 fn list(text: &str) -> Option<Result<(u32, u32, u32), String>> {
     let indices = text.split(',').map(number).collect::<Option<Vec<u32>>>()?;
     let (first, last) = (*indices.first()?, *indices.last()?);
@@ -103,7 +103,7 @@ fn list(text: &str) -> Option<Result<(u32, u32, u32), String>> {
         Ok((first, last, step))
     } else {
         Err(format!(
-            "the tasks of one array go up by the same step, which `{text}` does not: submit it as several arrays"
+            "the indices of an array must increase by a constant step, unlike `{text}`; submit it as several arrays"
         ))
     })
 }
@@ -123,7 +123,7 @@ fn number(digits: &str) -> Option<u32> {
     plain.then(|| digits.parse().ok()).flatten()
 }
 
-/// Tasks of one array.
+/// Maximum number of tasks in one array.
 pub const ARRAY_TASKS_MAX: u32 = 100_000;
 
 #[cfg(test)]

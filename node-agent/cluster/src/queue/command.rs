@@ -1,4 +1,4 @@
-//! What can be asked of the queue.
+//! Queue commands, their replies, and the reasons why they can be refused.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -8,175 +8,175 @@ use super::job::{End, Owner, TaskId};
 use super::spec::Spec;
 use super::{BYTES_PER_UID_MAX, QUEUED_PER_UID_MAX, SPEC_BYTES_MAX};
 
-/// A change of the queue. Times are those of the proposing node, in milliseconds since 1970-01-01 UTC.
+/// A command that changes the queue. Timestamps come from the proposing node, in milliseconds since the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// A user submits a job.
     Submit(Box<Submission>),
-    /// A node takes a task that waits, and becomes its home.
+    /// A node claims a waiting task and becomes its home.
     Take {
-        /// The task that waits.
+        /// The waiting task.
         task: TaskId,
-        /// The attempt that is to begin.
+        /// Number of the attempt to start.
         attempt: u32,
-        /// Its home.
+        /// The claiming node.
         node: NodeId,
-        /// Now.
+        /// Time of the claim.
         at_unix_ms: u64,
     },
-    /// The home tells its pid.
+    /// The home reports the PID of a started task.
     Started {
         /// The task that has been started.
         task: TaskId,
-        /// The attempt.
+        /// Attempt number.
         attempt: u32,
-        /// The home.
+        /// The task's home node.
         node: NodeId,
-        /// Its pid there.
+        /// PID of the program at its home.
         pid: u32,
     },
-    /// The home says how it ended.
+    /// The home reports the result of an attempt.
     Ended {
         /// The task that has ended.
         task: TaskId,
-        /// The attempt.
+        /// Attempt number.
         attempt: u32,
-        /// The home.
+        /// The task's home node.
         node: NodeId,
-        /// Its exit code, its signal, or what else became of it.
+        /// The exit code, signal or other result.
         end: End,
-        /// Now.
+        /// Time of the report.
         at_unix_ms: u64,
     },
-    /// Nothing more of a job is to start.
+    /// Holds a job, so that no more of its tasks start.
     Hold {
-        /// The number of the job.
+        /// Job number.
         job: u64,
-        /// The user who asks.
+        /// User ID of the requester.
         by: u32,
     },
-    /// It may start again.
+    /// Releases a held job, so that its tasks may start again.
     Resume {
-        /// The number of the job.
+        /// Job number.
         job: u64,
-        /// The user who asks.
+        /// User ID of the requester.
         by: u32,
     },
-    /// A job, or one task of it, is not wanted any more.
+    /// Cancels a job or one of its tasks.
     Cancel {
-        /// The number of the job.
+        /// Job number.
         job: u64,
-        /// Only this task.
+        /// Index of the task to cancel; `None` cancels the whole job.
         index: Option<u32>,
-        /// The user who asks.
+        /// User ID of the requester.
         by: u32,
-        /// Now.
+        /// Time of the request.
         at_unix_ms: u64,
     },
 }
 
-/// A job as it is submitted.
+/// A job submission.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Submission {
-    /// Who submits.
+    /// The submitting user.
     pub owner: Owner,
-    /// The node where it is submitted.
+    /// The node at which the job was submitted.
     pub origin: NodeId,
-    /// The program, and what it needs.
+    /// The program and its requirements.
     pub spec: Spec,
-    /// Now.
+    /// Submission time.
     pub at_unix_ms: u64,
 }
 
-/// What a change has done.
+/// The reply to a successful queue command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// The job has this number.
+    /// The job was added to the queue.
     Submitted {
-        /// Never used again.
+        /// The job's number, which is never reused.
         job: u64,
     },
-    /// Nothing more to say.
+    /// The command succeeded and has no further result.
     Done,
 }
 
-/// Why the queue did not change.
+/// The reason why a queue command was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Refused {
-    /// Nobody knows it.
+    /// The job does not exist.
     #[error("there is no job {job}")]
     NoSuchJob {
-        /// The number.
+        /// The requested job number.
         job: u64,
     },
-    /// It has no such task.
+    /// The job has no task with this index.
     #[error("job {job} has no task {index}")]
     NoSuchTask {
-        /// The job.
+        /// Job number.
         job: u64,
-        /// The index.
+        /// The requested task index.
         index: u32,
     },
-    /// It belongs to somebody else.
-    #[error("job {job} belongs to somebody else")]
+    /// The job belongs to another user.
+    #[error("job {job} belongs to another user")]
     NotYours {
-        /// The job.
+        /// Job number.
         job: u64,
     },
-    /// Another job of the user has the name.
-    #[error("your job {job} is named {name} and is not over")]
+    /// Another unfinished job of the user has the same name.
+    #[error("your job {job} is named {name} and has not finished")]
     NameTaken {
-        /// The name.
+        /// The conflicting name.
         name: String,
-        /// Who has it.
+        /// Number of the job that has the name.
         job: u64,
     },
-    /// The user has submitted too much.
+    /// The user's limit of unfinished jobs is reached.
     #[error(
-        "a user has at most {QUEUED_PER_UID_MAX} jobs that are not over, and {} MiB of them",
+        "a user can have at most {QUEUED_PER_UID_MAX} unfinished jobs, with a total size of {} MiB",
         BYTES_PER_UID_MAX >> 20
     )]
     TooMany,
-    /// Everybody has.
+    /// The limit for all users together is reached.
     #[error("the cluster's queue is full")]
     Full,
-    /// The description is too long.
-    #[error("the description of a job takes at most {SPEC_BYTES_MAX} bytes, this one {bytes}")]
+    /// The job description is too long.
+    #[error("the description of a job can be at most {SPEC_BYTES_MAX} bytes, but this one has {bytes}")]
     TooLong {
-        /// Its length.
+        /// Encoded size of the description.
         bytes: usize,
     },
-    /// The description makes no sense.
+    /// The job description is invalid.
     #[error("{0}")]
     Senseless(String),
-    /// A job that it is to wait for has failed.
+    /// A job that this one depends on has failed.
     #[error("job {job}, which it is to wait for, {how}")]
     AfterFailed {
-        /// The number of the job that has failed.
+        /// Number of the failed job.
         job: u64,
-        /// In words.
+        /// Description of the failure.
         how: String,
     },
-    /// It is over.
-    #[error("job {job} is over")]
+    /// The job has already finished.
+    #[error("job {job} has already finished")]
     IsOver {
-        /// The number of the job.
+        /// Job number.
         job: u64,
     },
-    /// Everything of it has been started.
-    #[error("nothing of job {job} waits: it has been started")]
+    /// All tasks of the job have already been started.
+    #[error("job {job} has no waiting tasks: it has been started")]
     NothingWaits {
-        /// The number of the job.
+        /// Job number.
         job: u64,
     },
-    /// The report is of another attempt, another node, or comes when it cannot be.
-    #[error("task {task} is not in attempt {attempt} there: it is {state}")]
+    /// The report is for another attempt or node, or does not fit the task's current state.
+    #[error("task {task} is not in attempt {attempt} on that node: it is {state}")]
     Stale {
-        /// The task that the report names.
+        /// The task named in the report.
         task: TaskId,
-        /// The attempt that the report is of.
+        /// The attempt named in the report.
         attempt: u32,
-        /// In one word.
+        /// Short description of the task's actual state.
         state: String,
     },
 }

@@ -1,4 +1,4 @@
-//! A job and its tasks, as the cluster remembers them.
+//! Jobs and their tasks, as stored in the replicated state.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,122 +14,122 @@ mod end;
 
 pub use end::{CANCELLED_CODE, End, TIME_LIMIT_CODE};
 
-/// Who submitted a job, as the kernel said it there.
+/// Credentials of the submitting user, as reported by the kernel of the submitting node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
-    /// The user.
+    /// User ID.
     pub uid: u32,
-    /// The group.
+    /// Primary group ID.
     pub gid: u32,
-    /// The supplementary groups.
+    /// Supplementary group IDs.
     pub groups: Vec<u32>,
 }
 
-/// A task of a job: `71`, or `71_3` in an array.
+/// Identifies a task. It is written as `71`, or `71_3` in an array.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TaskId {
-    /// The job.
+    /// Job number.
     pub job: u64,
-    /// Its index in the array; 0 without one.
+    /// Index in the array; 0 if the job is not an array.
     pub index: u32,
 }
 
-/// A job.
+/// A submitted job with the state of its tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// Its number, never used again.
+    /// Job number, which is never reused.
     pub id: u64,
-    /// Who submitted it.
+    /// The submitting user.
     pub owner: Owner,
-    /// The node where it was submitted.
+    /// The node at which the job was submitted.
     pub origin: NodeId,
-    /// What is to be run.
+    /// The job description.
     pub spec: Spec,
-    /// When it was submitted, in milliseconds since 1970-01-01 UTC.
+    /// Submission time, in milliseconds since the Unix epoch.
     pub at_unix_ms: u64,
-    /// Nothing more of it starts.
+    /// Whether the job is held, so that no more of its tasks start.
     pub held: bool,
-    /// Jobs that must be over before.
+    /// Unfinished jobs that this job depends on.
     pub waits_for: BTreeSet<u64>,
-    /// When its last task ended.
+    /// Time at which the last task ended.
     pub over_at_unix_ms: Option<u64>,
-    /// Tasks that are not as they were at the beginning; all others wait for their first attempt.
+    /// Tasks that have left their initial state. All others are waiting for their first attempt.
     pub(super) tasks: BTreeMap<u32, Task>,
-    /// The first task that was never started, if there is one; those behind it may have been cancelled.
+    /// Index of the first task that was never started, if any. Later tasks may have been cancelled individually.
     pub(super) next: Option<u32>,
-    /// How those that were never started ended, all at once, and when.
+    /// The common result and end time of all tasks that were never started.
     pub(super) rest: Option<(End, u64)>,
-    /// Tasks that wait for another attempt.
+    /// Indices of the tasks that wait for a retry.
     pub(super) again: BTreeSet<u32>,
     pub(super) active_count: u32,
     pub(super) ended_count: u32,
     pub(super) failed_count: u32,
-    /// What its description takes when it is encoded.
+    /// Encoded size of the job description.
     pub(super) spec_bytes: usize,
 }
 
-/// One task.
+/// The state of one task of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// Which attempt this is, from 0.
+    /// Number of the current attempt, counted from 0.
     pub attempt: u32,
-    /// How many of them were lost.
+    /// Number of attempts that were lost.
     pub losses: u32,
-    /// What it does.
+    /// Lifecycle state.
     pub state: State,
-    /// Why it is to end, if it is.
+    /// The reason for cancellation, if the task is being cancelled.
     pub cancel: Option<String>,
-    /// How the attempt before this one ended.
+    /// Result of the previous attempt.
     pub last_end: Option<End>,
-    /// Where that one ran.
+    /// The node at which the previous attempt ran.
     pub node_before: Option<NodeId>,
 }
 
-/// What a task does.
+/// The lifecycle state of a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
-    /// It waits for its turn.
+    /// The task is waiting to be started.
     Waiting,
-    /// Its home has taken it, and runs it.
+    /// A home node has claimed the task and is running it.
     Running {
-        /// Its home.
+        /// The task's home node.
         node: NodeId,
-        /// Its pid there, once it has begun.
+        /// PID at the home node, once the program has started.
         pid: Option<u32>,
-        /// Since when.
+        /// Time at which the task was claimed.
         at_unix_ms: u64,
     },
-    /// It will never run again.
+    /// The task has ended and will not be retried.
     Ended {
-        /// Where it ran, if it did.
+        /// The node at which the task ran, if it ran.
         node: Option<NodeId>,
-        /// How it ended.
+        /// Result of the task.
         end: End,
-        /// The time of its end.
+        /// Time at which the task ended.
         at_unix_ms: u64,
     },
 }
 
 impl Job {
-    /// Its place in the queue: by priority, then by age.
+    /// Returns the key that orders jobs in the queue: by priority, then by age.
     #[must_use]
     pub fn place(&self) -> (Reverse<u8>, u64) {
         (Reverse(self.spec.priority), self.id)
     }
 
-    /// How many tasks it has.
+    /// Returns the number of tasks.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.spec.count()
     }
 
-    /// True if it has a task of this index.
+    /// Returns whether the job has a task with this index.
     #[must_use]
     pub fn has(&self, index: u32) -> bool {
         self.spec.array.map_or(index == 0, |array| array.contains(index))
     }
 
-    /// What users call a task: `71`, or `71_3` in an array.
+    /// Returns the user-facing name of a task: `71`, or `71_3` in an array.
     #[must_use]
     pub fn label(&self, index: u32) -> String {
         match self.spec.array {
@@ -138,7 +138,7 @@ impl Job {
         }
     }
 
-    /// How a task ended, if it has.
+    /// Returns the result of a task, if it has ended.
     #[must_use]
     pub fn end_of(&self, index: u32) -> Option<&End> {
         match self.tasks.get(&index) {
@@ -147,65 +147,65 @@ impl Job {
         }
     }
 
-    /// A task that is not as it was at the beginning.
+    /// Returns a task if it has left its initial state.
     #[must_use]
     pub fn touched(&self, index: u32) -> Option<&Task> {
         self.tasks.get(&index)
     }
 
-    /// The tasks that are not as they were at the beginning, in order.
+    /// Iterates in index order over the tasks that have left their initial state.
     pub fn all_touched(&self) -> impl Iterator<Item = (u32, &Task)> {
         self.tasks.iter().map(|(index, task)| (*index, task))
     }
 
-    /// How many tasks run.
+    /// Returns the number of running tasks.
     #[must_use]
     pub fn active_count(&self) -> u32 {
         self.active_count
     }
 
-    /// How many tasks have ended.
+    /// Returns the number of tasks that have ended.
     #[must_use]
     pub fn ended_count(&self) -> u32 {
         self.ended_count
     }
 
-    /// How many tasks have ended with anything but status 0.
+    /// Returns the number of tasks that have ended with anything but status 0.
     #[must_use]
     pub fn failed_count(&self) -> u32 {
         self.failed_count
     }
 
-    /// How many tasks wait for their turn.
+    /// Returns the number of waiting tasks.
     #[must_use]
     pub fn waiting_count(&self) -> u32 {
         self.count() - self.active_count - self.ended_count
     }
 
-    /// True if no task will run any more.
+    /// Returns whether all tasks have ended.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.ended_count == self.count()
     }
 
-    /// What is remembered of it takes so much at most.
+    /// Returns an upper bound for the job's current size in the replicated state.
     pub(super) fn bytes(&self) -> usize {
         JOB_BYTES + self.spec_bytes + self.tasks.len() * task_bytes(self.count())
     }
 
-    /// The same when all its tasks have run.
+    /// Returns an upper bound for the job's size once all its tasks have run.
     pub(super) fn bytes_max(&self) -> usize {
         bytes_max(self.spec_bytes, self.count())
     }
 
-    /// How many tasks may start now, as far as the array's own limit goes.
+    /// Returns how many tasks may start now under the array's concurrency limit.
     #[must_use]
     pub fn startable(&self) -> u32 {
         let at_once = self.spec.array.and_then(|array| array.at_once()).unwrap_or(u32::MAX);
         at_once.saturating_sub(self.active_count).min(self.waiting_count())
     }
 
-    /// The tasks that wait, in the order in which they start, with the number of their next attempt.
+    /// Iterates over the waiting tasks in start order, with the number of their next attempt.
     pub fn waiting(&self) -> impl Iterator<Item = (TaskId, u32)> {
         let again = self.again.iter().copied();
         let follow = |index: &u32| self.spec.array.and_then(|array| array.next(*index));
@@ -216,7 +216,7 @@ impl Job {
         })
     }
 
-    /// The status of the whole job, once it is over: that of its first task that failed, else 0.
+    /// Returns the result of a finished job: that of its first failed task, or else status 0.
     #[must_use]
     pub fn end(&self) -> Option<&End> {
         let rest = || self.rest.iter().map(|(end, _)| end);
@@ -232,7 +232,7 @@ impl Task {
 }
 
 impl State {
-    /// The home of a task that runs.
+    /// Returns the home of a running task.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         match self {
@@ -241,7 +241,7 @@ impl State {
         }
     }
 
-    /// The home of a task that runs or has run.
+    /// Returns the home of a task that is running or has run.
     #[must_use]
     pub fn last_node(&self) -> Option<NodeId> {
         match self {
@@ -250,7 +250,7 @@ impl State {
         }
     }
 
-    /// How it ended, if it has.
+    /// Returns the result, if the task has ended.
     #[must_use]
     pub fn end(&self) -> Option<&End> {
         match self {
@@ -259,7 +259,7 @@ impl State {
         }
     }
 
-    /// In one word.
+    /// Returns the one-word name of the state.
     #[must_use]
     pub fn word(&self) -> &'static str {
         match self {
@@ -271,23 +271,23 @@ impl State {
     }
 }
 
-/// What a job of so many tasks takes when all have run.
+/// Returns an upper bound for the size of a job with `count` tasks once all have run.
 pub(super) fn bytes_max(spec_bytes: usize, count: u32) -> usize {
     (count as usize).saturating_mul(task_bytes(count)).saturating_add(JOB_BYTES + spec_bytes)
 }
 
-/// What one of so many tasks takes.
+/// Returns an upper bound for the size of one task in a job with `count` tasks.
 fn task_bytes(count: u32) -> usize {
     TASK_BYTES + reason_bytes_max(count)
 }
 
-/// Of a reason that is remembered for each of so many tasks.
+/// Returns the maximum length of a task's stored reason in a job with `count` tasks.
 fn reason_bytes_max(count: u32) -> usize {
     (REASONS_BYTES / count.max(1) as usize).clamp(REASON_BYTES.0, REASON_BYTES.1)
 }
 
 impl fmt::Display for TaskId {
-    /// With the index; a job that is no array is shown by its number alone.
+    /// Always includes the index. Use [`Job::label`] to omit it for a job that is not an array.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}_{}", self.job, self.index)
     }
@@ -302,14 +302,15 @@ impl FromStr for TaskId {
     }
 }
 
-/// Of the reasons that are remembered for all tasks of a job.
+/// Total size budget for the stored reasons of all tasks of a job.
 const REASONS_BYTES: usize = 32 * 1024;
 
-/// Of one of them, at least and at most. Jobs that wait for each other tell on why the first one was cancelled.
+/// Lower and upper bound of the size limit for one reason. Reasons can get long, because dependent jobs quote why the
+/// first one was cancelled.
 const REASON_BYTES: (usize, usize) = (40, 400);
 
-/// What a job takes without its description and its tasks.
+/// Size of a job without its description and tasks.
 const JOB_BYTES: usize = 128;
 
-/// What a task takes that is not as it was at the beginning, without a reason.
+/// Size of a stored task without its reason.
 const TASK_BYTES: usize = 128;

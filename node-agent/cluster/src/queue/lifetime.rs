@@ -1,4 +1,4 @@
-//! A job comes, a job is over, a job is forgotten.
+//! The lifecycle of a job: submission, completion and eviction from the queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,10 +53,10 @@ impl Queue {
         Ok(Reply::Submitted { job: id })
     }
 
-    /// What the description takes, if nothing speaks against the job.
+    /// Validates a submission and returns the encoded size of its description.
     fn check(&self, submission: &Submission) -> Result<usize, Refused> {
         let Submission { owner, spec, .. } = submission;
-        // What is refused is remembered for a while, and can repeat a part of what was asked.
+        // Truncate the reason: refusals are stored for a while, and may quote part of the submission.
         spec.check().map_err(|why| Refused::Senseless(why.chars().take(REASON_CHARS_MAX).collect()))?;
         let (spec_bytes, needed) = submission.bytes_needed()?;
         let user = self.users.get(&owner.uid);
@@ -88,7 +88,8 @@ impl Queue {
         Ok(spec_bytes)
     }
 
-    /// Looks at a job that has just lost a task: if it is over, those that wait for it start, or are cancelled.
+    /// Updates a job after one of its tasks has ended. If the job has finished, its dependents are released or
+    /// cancelled.
     pub(super) fn settle(&mut self, id: u64, at_unix_ms: u64) {
         let mut looked_at = vec![id];
         while let Some(id) = looked_at.pop() {
@@ -124,7 +125,7 @@ impl Queue {
         }
     }
 
-    /// Ends every task of a job that waits.
+    /// Cancels all waiting tasks of a job.
     pub(super) fn cancel_waiting(&mut self, id: u64, reason: &str, at_unix_ms: u64) {
         let Some(job) = self.job_mut(id) else { return };
         let end = End::Cancelled { reason: reason.into() }.shortened(job.count());
@@ -145,7 +146,8 @@ impl Queue {
         }
     }
 
-    /// Makes room for a new job: the oldest of the same user that are over go first, then the oldest of all.
+    /// Frees capacity for a new job by evicting finished jobs: first the same user's oldest, then the oldest of all
+    /// users.
     fn forget(&mut self, uid: u32, new_bytes: usize) {
         while let Some(user) = self.users.get(&uid)
             && (user.over.len() >= OVER_PER_UID_MAX
@@ -164,7 +166,7 @@ impl Queue {
         }
     }
 
-    /// Forgets the job of a user that is over for longest.
+    /// Evicts the user's job that finished earliest.
     fn forget_oldest(&mut self, uid: u32) {
         let Some(user) = self.users.get_mut(&uid) else { return };
         if let Some((_, id)) = user.over.pop_first() {
@@ -175,7 +177,7 @@ impl Queue {
 }
 
 impl Submission {
-    /// What the description takes, and the whole job when all its tasks have run.
+    /// Returns the encoded size of the description, and the size of the whole job once all its tasks have run.
     pub(super) fn bytes_needed(&self) -> Result<(usize, usize), Refused> {
         let mut bytes = Vec::new();
         if wire::encode(&(&self.spec, &self.owner.groups), &mut bytes).is_err()
@@ -187,7 +189,7 @@ impl Submission {
     }
 }
 
-/// How a job went wrong, behind its number.
+/// Describes how a job failed, as a phrase that follows the job's number.
 fn failed(job: &Job, end: &End) -> String {
     match (job.failed_count(), job.count()) {
         (_, 1) => match end {
@@ -199,5 +201,5 @@ fn failed(job: &Job, end: &End) -> String {
     }
 }
 
-/// Of why a description makes no sense.
+/// Maximum length of the reason why a description is invalid.
 const REASON_CHARS_MAX: usize = 400;

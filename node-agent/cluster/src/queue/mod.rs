@@ -1,7 +1,7 @@
-//! The queue of submitted jobs: a deterministic state machine without clock, agreed upon by the cluster.
+//! The queue of submitted jobs: a deterministic, replicated state machine without a clock.
 //!
-//! [`Queue::apply`] is the only way to change it; times travel inside commands. It says *what* is to run and what has
-//! become of it; agents look at it and do it. A [job](Job) has one [task](Task), or an array of them:
+//! [`Queue::apply`] is the only way to change it, and timestamps are part of the commands. The queue records *what*
+//! should run and its results; the agents read it and act. A [job](Job) has one [task](Task) or an array of them:
 //!
 //! ```text
 //!           Take               Ended
@@ -13,10 +13,11 @@
 //!  |_____________ Cancel _______________|
 //! ```
 //!
-//! A node takes a task for itself and is its home then; nobody gives it one. What is taken has an attempt number, which
-//! is never used again, and only that home can say that this attempt has ended. So a task is at one node at a time, and its
-//! next attempt begins when the last one is over. A home that has left the cluster for good can say nothing: its tasks are
-//! lost, and are not run again whatever was asked for, since they may still run there.
+//! A node claims a task for itself and becomes its home; tasks are never assigned. Each claim has an attempt number
+//! that is never reused, and only that home can report the end of the attempt. So a task runs on one node at a time,
+//! and its next attempt starts only after the last has ended. A home that has permanently left the cluster cannot
+//! report: its tasks are lost, and are not restarted regardless of the restart policy, because they may still be
+//! running there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,43 +45,44 @@ pub use share::{Room, leaves_enough};
 pub use spec::check_name;
 pub use spec::{After, Bytes, Home, ProgramSpec, ResourceLimit, Restart, Setting, Spec};
 
-/// All jobs that the cluster knows.
+/// All jobs that are stored in the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Queue {
-    /// Shared between copies of the queue: a copy is made for each change, and most jobs are as they were.
+    /// Jobs by number. They are shared between copies of the queue, because each change makes a copy and most jobs stay
+    /// unchanged.
     #[serde(with = "shared")]
     jobs: BTreeMap<u64, Arc<Job>>,
-    /// The number of the last job.
+    /// Number of the most recently submitted job.
     last: u64,
-    /// Jobs that are not over.
+    /// Numbers of the unfinished jobs.
     live: BTreeSet<u64>,
-    /// Tasks that run.
+    /// The running tasks.
     active: BTreeSet<TaskId>,
-    /// Who waits for a job.
+    /// For each job, the jobs that depend on it.
     waiting_for: BTreeMap<u64, BTreeSet<u64>>,
     users: BTreeMap<u32, User>,
 }
 
-/// What a user has in the queue.
+/// Accounting of one user's jobs in the queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct User {
-    /// Jobs that are not over.
+    /// Number of unfinished jobs.
     live: usize,
-    /// Their names.
+    /// Numbers of the unfinished jobs by name.
     names: BTreeMap<String, u64>,
-    /// What their descriptions take.
+    /// Size reserved for the unfinished jobs.
     live_bytes: usize,
-    /// Jobs that are over, by the time when they were.
+    /// Finished jobs, as (end time, job number).
     over: BTreeSet<(u64, u64)>,
-    /// What is remembered of them takes so much.
+    /// Total size of the finished jobs that are still stored.
     over_bytes: usize,
 }
 
 impl Queue {
-    /// Changes the queue, or leaves it exactly as it was and says why.
+    /// Applies a command. A refused command leaves the queue unchanged.
     ///
     /// # Errors
-    /// [`Refused`].
+    /// Returns the reason as [`Refused`].
     pub fn apply(&mut self, command: Command) -> Result<Reply, Refused> {
         match command {
             Command::Submit(submission) => self.submit(*submission),
@@ -95,23 +97,23 @@ impl Queue {
         }
     }
 
-    /// A job.
+    /// Looks up a job by number.
     #[must_use]
     pub fn job(&self, id: u64) -> Option<&Arc<Job>> {
         self.jobs.get(&id)
     }
 
-    /// All jobs, oldest first.
+    /// Iterates over all jobs, oldest first.
     pub fn jobs(&self) -> impl DoubleEndedIterator<Item = &Arc<Job>> {
         self.jobs.values()
     }
 
-    /// Jobs that are not over, oldest first.
+    /// Iterates over the unfinished jobs, oldest first.
     pub fn live(&self) -> impl Iterator<Item = &Arc<Job>> {
         self.live.iter().filter_map(|id| self.job(*id))
     }
 
-    /// The latest job of this name that `uid` may touch; one that is not over goes first.
+    /// Returns the latest job of user `uid` with this name. An unfinished job takes precedence.
     #[must_use]
     pub fn named(&self, name: &str, uid: u32) -> Option<&Arc<Job>> {
         let is_it = |job: &&Arc<Job>| job.spec.name.as_deref() == Some(name) && job.owner.uid == uid;
@@ -119,13 +121,13 @@ impl Queue {
         live.or_else(|| self.jobs().rev().find(is_it))
     }
 
-    /// True if there was ever such a job: one that is known no more is over for long.
+    /// Returns whether this job number was ever issued. If the job is no longer stored, it finished long ago.
     #[must_use]
     pub fn has_given(&self, id: u64) -> bool {
         (1..=self.last).contains(&id)
     }
 
-    /// Tasks that run, with their jobs.
+    /// Iterates over the running tasks, with their jobs.
     pub fn active(&self) -> impl Iterator<Item = (TaskId, &Arc<Job>, &Task)> {
         self.active.iter().filter_map(|id| {
             let job = self.job(id.job)?;
@@ -133,10 +135,9 @@ impl Queue {
         })
     }
 
-    /// What may start now, in the order in which it should: by priority, then by age.
+    /// Returns the jobs that may start tasks now, ordered by priority and then by age.
     ///
-    /// Each entry tells how many of a job's tasks may start at most, and an iterator of them comes from
-    /// [`Job::waiting`].
+    /// Each job comes with the maximum number of its tasks that may start. [`Job::waiting`] iterates over those tasks.
     #[must_use]
     pub fn ready(&self) -> Vec<(&Arc<Job>, u32)> {
         let mut ready: Vec<(&Arc<Job>, u32)> = self
@@ -148,7 +149,8 @@ impl Queue {
         ready
     }
 
-    /// Whether a command is about what `node`, of this name, has submitted, runs, or may run.
+    /// Returns whether `node`, called `name`, may propose a command: it must concern a job that the node submitted,
+    /// runs or may run.
     #[must_use]
     pub fn is_business_of(&self, node: NodeId, name: &str, command: &Command) -> bool {
         match command {
@@ -192,35 +194,35 @@ impl Queue {
     }
 }
 
-/// Jobs of one user that are not over.
+/// Maximum number of unfinished jobs of one user.
 pub const QUEUED_PER_UID_MAX: usize = 10_000;
 
-/// Jobs of all users, with those that are over and still remembered.
+/// Maximum number of stored jobs of all users, including finished ones.
 pub const JOBS_MAX: usize = 50_000;
 
-/// Jobs of one user that are over and still remembered: whoever has submitted so many may wait for each.
+/// Maximum number of stored finished jobs of one user, enough to wait for every job that the user can have queued.
 pub const OVER_PER_UID_MAX: usize = QUEUED_PER_UID_MAX;
 
-/// What the description of one job may take when it is encoded.
+/// Maximum encoded size of one job description.
 pub const SPEC_BYTES_MAX: usize = 256 * 1024;
 
-/// What all jobs of one user may take: those that are over are forgotten for new ones.
+/// Maximum total size of one user's jobs. Finished jobs are evicted to make space for new ones.
 pub const BYTES_PER_UID_MAX: usize = 32 * 1024 * 1024;
 
-/// What all jobs of all users may take: less than a snapshot of what is agreed, which holds more than jobs.
+/// Maximum total size of all jobs. It is below the snapshot limit, because a snapshot holds more than jobs.
 pub const BYTES_MAX: usize = 48 * 1024 * 1024;
 
-/// Jobs that one job may wait for.
+/// Maximum number of jobs that one job may depend on.
 pub const AFTER_MAX: usize = 64;
 
-/// How often one task that failed, or was lost, may be run again.
+/// Maximum number of retries of a failed or lost task.
 pub const RETRIES_MAX: u32 = 1000;
 
-/// Bytes of a job's name.
+/// Maximum length of a job name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// The most important jobs have this priority.
+/// The highest job priority.
 pub const PRIORITY_MAX: u8 = 100;
 
-/// Unless another one is given.
+/// The default job priority.
 pub const PRIORITY: u8 = 50;

@@ -1,4 +1,4 @@
-//! What becomes of a task.
+//! State transitions of tasks.
 
 use transport::NodeId;
 
@@ -8,7 +8,7 @@ use super::spec::Restart;
 use super::{Queue, RETRIES_MAX};
 
 impl Queue {
-    /// A home takes a task. It may ask again: it has died since, or nobody answered.
+    /// Lets a home claim a task. Repeating the claim succeeds, because the home may have restarted or missed the reply.
     pub(super) fn take(
         &mut self,
         id: TaskId,
@@ -72,8 +72,8 @@ impl Queue {
         Ok(Reply::Done)
     }
 
-    /// A node has left the cluster for good: nobody will ever say how its tasks ended. They are not run again, for they
-    /// may still run there.
+    /// Marks the tasks of a permanently removed node as lost. They are not restarted, because they may still be running
+    /// there.
     pub(crate) fn lose_node(&mut self, node: NodeId) {
         let there: Vec<(TaskId, u64)> = self
             .active()
@@ -88,7 +88,7 @@ impl Queue {
         }
     }
 
-    /// A running task has ended, for good or until its next attempt.
+    /// Ends the current attempt of a running task, and queues a retry if `will_retry` is set.
     fn finish(&mut self, id: TaskId, end: End, again: bool, at_unix_ms: u64) {
         let Some(job) = self.job_mut(id.job) else { return };
         let Some(task) = job.tasks.get_mut(&id.index) else { return };
@@ -157,7 +157,7 @@ impl Queue {
 }
 
 impl Job {
-    /// Ends a task that waits.
+    /// Ends a waiting task.
     pub(super) fn end_task(&mut self, index: u32, end: End, at_unix_ms: u64) {
         self.ended_count += 1;
         self.failed_count += u32::from(!end.is_success());
@@ -177,7 +177,7 @@ impl Job {
         }
     }
 
-    /// Looks for the first task that was never started, if the last one has been.
+    /// Advances to the next task that was never started, if the current one has been started or cancelled.
     fn advance(&mut self) {
         let array = self.spec.array;
         while let Some(index) = self.next.filter(|index| self.tasks.contains_key(index)) {

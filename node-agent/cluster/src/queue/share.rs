@@ -1,16 +1,16 @@
-//! What is kept free in the queue: the last of the room is for those who have little, and the very last for root.
+//! Reserved queue capacity: the last part is kept for users with few jobs, and the very last for root.
 //!
-//! This is no part of [`Queue::apply`](super::Queue::apply), in which servers of all versions have to decide alike. A node
-//! asks before it proposes.
+//! This is not part of [`Queue::apply`](super::Queue::apply), where servers of all versions must decide identically. A
+//! node checks it before it proposes a submission.
 
 use super::{BYTES_MAX, JOBS_MAX, Queue, Submission};
 
-/// Room in the queue.
+/// An amount of queue capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Room {
-    /// Jobs that are not over.
+    /// Number of unfinished jobs.
     pub jobs: usize,
-    /// What they take.
+    /// Total size of those jobs.
     pub bytes: usize,
 }
 
@@ -29,7 +29,7 @@ impl Room {
 }
 
 impl Submission {
-    /// What it will take; nothing if it is too long to be taken in at all.
+    /// Returns the capacity that this submission needs. The size is 0 if it is too long to be accepted at all.
     #[must_use]
     pub fn room(&self) -> Room {
         Room { jobs: 1, bytes: self.bytes_needed().map_or(0, |(_, needed)| needed) }
@@ -37,13 +37,13 @@ impl Submission {
 }
 
 impl Queue {
-    /// What all users have.
+    /// Returns the capacity used by all users.
     #[must_use]
     pub fn room_taken(&self) -> Room {
         Room { jobs: self.live.len(), bytes: self.users.values().map(|user| user.live_bytes).sum() }
     }
 
-    /// What one user has.
+    /// Returns the capacity used by one user.
     #[must_use]
     pub fn room_taken_by(&self, uid: u32) -> Room {
         self.users
@@ -52,7 +52,7 @@ impl Queue {
     }
 }
 
-/// Whether a user may have so much room himself, when so much is taken in all.
+/// Returns whether a user may use the capacity `own` when all users together use `all`.
 #[must_use]
 pub fn leaves_enough(uid: u32, own: Room, all: Room) -> bool {
     let kept = match uid {
@@ -63,10 +63,10 @@ pub fn leaves_enough(uid: u32, own: Room, all: Room) -> bool {
     (all + kept).is_within(Room { jobs: JOBS_MAX, bytes: BYTES_MAX })
 }
 
-/// Who has no more than this has little.
+/// A user whose usage is at most this may use the reserve for small users.
 const LITTLE: Room = Room { jobs: 500, bytes: 512 << 10 };
 
-/// A sixth of all, for those who have little.
+/// The reserve for small users: a sixth of the total capacity.
 const KEPT: Room = Room { jobs: JOBS_MAX / 6, bytes: BYTES_MAX / 6 };
 
 const KEPT_FOR_ROOT: Room = Room { jobs: JOBS_MAX / 48, bytes: BYTES_MAX / 48 };

@@ -1,4 +1,4 @@
-//! Shared jobs as bytes: each one whole, as if nobody shared it.
+//! Serde adapter that encodes a map of `Arc<Job>` like a map of plain jobs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What a user asks to be run.
+//! The job description that a user submits.
 
 use std::str::FromStr;
 
@@ -7,95 +7,95 @@ use serde::{Deserialize, Serialize};
 use super::array::Array;
 use super::{AFTER_MAX, NAME_BYTES_MAX, PRIORITY, PRIORITY_MAX, RETRIES_MAX};
 
-/// A path, an argument or a variable as the kernel has it.
+/// A path, argument or environment string, as raw bytes.
 pub type Bytes = Vec<u8>;
 
 /// The description of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spec {
-    /// Unique among the user's jobs that are not over.
+    /// Job name, unique among the user's unfinished jobs.
     pub name: Option<String>,
-    /// What to run.
+    /// The program to run.
     pub program: ProgramSpec,
-    /// Many tasks instead of one.
+    /// The task indices, if the job is an array.
     pub array: Option<Array>,
-    /// 0 to [`PRIORITY_MAX`]; greater goes first.
+    /// Priority from 0 to [`PRIORITY_MAX`]. Higher priorities start first.
     pub priority: u8,
-    /// What must be over before.
+    /// Jobs that must finish before this one starts.
     pub after: Vec<After>,
-    /// Cores that one task keeps busy; 0 for one that mostly waits.
+    /// Number of cores that one task keeps busy; 0 for a task that mostly waits.
     pub cpus: u32,
-    /// Memory that one task needs; 0 if that is not known.
+    /// Memory that one task needs; 0 if unknown.
     pub memory_bytes: u64,
-    /// Where its home is.
+    /// The requested home node.
     pub home: Home,
-    /// The only nodes where it may be; all if empty.
+    /// The only nodes that the job may use; all nodes if empty.
     pub nodes: Vec<String>,
-    /// Nodes where it must not be.
+    /// Nodes that the job must not use.
     pub not_nodes: Vec<String>,
-    /// For how long one attempt may run.
+    /// Maximum run time of one attempt.
     pub time_limit_ms: Option<u64>,
-    /// How often a task that failed is run again.
+    /// Number of times a failed task is retried.
     pub retries: u32,
-    /// What becomes of a task that was lost.
+    /// Restart policy for lost tasks.
     pub restart: Restart,
-    /// In which surroundings.
+    /// Working directory, environment, standard streams and limits.
     pub setting: Setting,
 }
 
-/// What a program finds when it begins.
+/// The execution environment in which a job's program starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setting {
     /// The working directory.
     pub dir: Bytes,
-    /// A file as standard input; nothing to read without one.
+    /// File to use as standard input; `/dev/null` if unset.
     pub stdin: Option<Bytes>,
-    /// A file of the user for standard output; homing keeps the output if there is none.
+    /// File to write standard output to. If unset, homing stores the output.
     pub stdout: Option<Bytes>,
-    /// The same for standard error.
+    /// File to write standard error to. If unset, homing stores the output.
     pub stderr: Option<Bytes>,
-    /// The environment, whole.
+    /// The complete set of environment variables.
     pub env: Vec<(Bytes, Bytes)>,
-    /// As in umask(2).
+    /// File mode creation mask, as in umask(2).
     pub umask: u32,
-    /// As in setrlimit(2), of the submitting process.
+    /// Resource limits of the submitting process, as in setrlimit(2).
     pub limits: Vec<ResourceLimit>,
 }
 
-/// What a job runs.
+/// The command or commands that a job runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProgramSpec {
     /// A program with its arguments, the same for each task.
     Command(Vec<Bytes>),
-    /// A line for the shell for each task of the array.
+    /// One shell command line for each task of the array.
     Lines(Vec<Bytes>),
 }
 
-/// A job that must be over before another one starts.
+/// A dependency on a job that must finish first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct After {
-    /// That job.
+    /// Number of the job to wait for.
     pub job: u64,
-    /// Also if it failed; otherwise the waiting job is cancelled then.
+    /// Whether to start even if that job failed. Otherwise its failure cancels the waiting job.
     pub any_end: bool,
 }
 
-/// Where a job's home is to be.
+/// The choice of a job's home node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Home {
-    /// At this node: the one where it was submitted, unless the user says otherwise.
+    /// The named node. By default this is the submitting node.
     Node(String),
-    /// Wherever there is room.
+    /// Any node with free capacity.
     Any,
 }
 
-/// What becomes of a task whose home or body was lost. What it has done outside may be done already, and nobody knows.
+/// Restart policy for a task whose home or body was lost. Its external side effects may or may not have happened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Restart {
-    /// It ends with status 75.
+    /// The task ends with status 75.
     #[default]
     Never,
-    /// It is run again, from its beginning.
+    /// The task is restarted from the beginning.
     Always,
 }
 
@@ -106,19 +106,19 @@ impl FromStr for Restart {
         match text {
             "never" => Ok(Restart::Never),
             "always" => Ok(Restart::Always),
-            _ => Err(format!("a lost job is restarted never or always, not `{text}`")),
+            _ => Err(format!("the restart policy must be never or always, not `{text}`")),
         }
     }
 }
 
-/// One limit of setrlimit(2); `None` is infinity.
+/// A setrlimit(2) resource limit. `None` means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceLimit {
-    /// The kernel's number for it.
+    /// The kernel's resource number.
     pub resource: u32,
-    /// What is enforced.
+    /// The soft limit, which the kernel enforces.
     pub soft: Option<u64>,
-    /// Up to where the process may raise it.
+    /// The hard limit, up to which the process may raise the soft limit.
     pub hard: Option<u64>,
 }
 
@@ -127,7 +127,7 @@ pub struct ResourceLimit {
 const TREE_MEMORY: u32 = 1 << 16;
 
 impl Spec {
-    /// How many tasks the job has.
+    /// Returns the number of tasks in the job.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.array.map_or(1, |array| array.count())
@@ -149,7 +149,7 @@ impl Spec {
         });
     }
 
-    /// One that runs `command` in `dir` at `home` and asks for nothing else.
+    /// Creates a description that runs `command` in `dir` at `home`, with defaults for everything else.
     #[must_use]
     pub fn new(command: Vec<Bytes>, dir: Bytes, home: Home) -> Spec {
         Spec {
@@ -170,35 +170,35 @@ impl Spec {
         }
     }
 
-    /// Checks what can be checked without knowing the cluster.
+    /// Validates the description as far as possible without knowing the cluster.
     ///
     /// # Errors
-    /// A sentence that says what is wrong.
+    /// Returns a message that describes the problem.
     pub fn check(&self) -> Result<(), String> {
         self.name.as_deref().map_or(Ok(()), check_name)?;
         self.check_program()?;
         if self.priority > PRIORITY_MAX {
-            return Err(format!("a priority is 0 to {PRIORITY_MAX}, not {}", self.priority));
+            return Err(format!("the priority must be 0 to {PRIORITY_MAX}, not {}", self.priority));
         }
         if self.after.len() > AFTER_MAX {
-            return Err(format!("a job waits for at most {AFTER_MAX} others, not {}", self.after.len()));
+            return Err(format!("a job can depend on at most {AFTER_MAX} other jobs, not {}", self.after.len()));
         }
         if self.time_limit_ms == Some(0) {
-            return Err("a time limit is more than nothing".into());
+            return Err("a time limit must be greater than 0".into());
         }
         if self.memory_limit_bytes() == Some(0) {
             return Err("a memory limit must be greater than 0".into());
         }
         if self.retries > RETRIES_MAX {
-            return Err(format!("a job is tried again at most {RETRIES_MAX} times, not {}", self.retries));
+            return Err(format!("a job can be retried at most {RETRIES_MAX} times, not {}", self.retries));
         }
         if let Some(node) = self.nodes.iter().find(|node| self.not_nodes.contains(node)) {
-            return Err(format!("it may and must not be at {node}"));
+            return Err(format!("node {node} is both allowed and excluded"));
         }
         if let Home::Node(home) = &self.home
             && !self.may_be_at(home)
         {
-            return Err(format!("its home is to be {home}, where it must not be"));
+            return Err(format!("the job's home {home} is not among the nodes that it may use"));
         }
         if self.setting.dir.first() != Some(&b'/') {
             return Err("the working directory must begin with `/`".into());
@@ -206,14 +206,14 @@ impl Spec {
         self.check_texts()
     }
 
-    /// True if the user allows this node.
+    /// Returns whether the job may run on this node.
     #[must_use]
     pub fn may_be_at(&self, node: &str) -> bool {
         let named = |list: &[String]| list.iter().any(|name| name == node);
         (self.nodes.is_empty() || named(&self.nodes)) && !named(&self.not_nodes)
     }
 
-    /// True if the user allows this node as its home.
+    /// Returns whether the job may have this node as its home.
     #[must_use]
     pub fn may_have_as_home(&self, node: &str) -> bool {
         self.may_be_at(node) && !matches!(&self.home, Home::Node(home) if home != node)
@@ -225,12 +225,12 @@ impl Spec {
         }
         match &self.program {
             ProgramSpec::Command(command) if command.first().is_none_or(Vec::is_empty) => {
-                Err("no program is named".into())
+                Err("no program was given".into())
             }
             ProgramSpec::Lines(lines) => {
                 let tasks = self.array.map_or(0, |array| array.count());
                 if lines.is_empty() || usize::try_from(tasks) != Ok(lines.len()) {
-                    return Err(format!("{} lines for {tasks} tasks", lines.len()));
+                    return Err(format!("the batch has {} lines but {tasks} tasks", lines.len()));
                 }
                 Ok(())
             }
@@ -244,15 +244,15 @@ impl Spec {
         let files = [Some(dir), stdin.as_ref(), stdout.as_ref(), stderr.as_ref()];
         let variables = env.iter().flat_map(|(key, value)| [key, value]);
         if words.iter().chain(files.into_iter().flatten()).chain(variables).any(|text| text.contains(&0)) {
-            return Err("no argument, path or variable holds a zero byte".into());
+            return Err("arguments, paths and environment variables must not contain a NUL byte".into());
         }
         if let Some((key, _)) = env.iter().find(|(key, _)| key.is_empty() || key.contains(&b'=')) {
-            return Err(format!("`{}` is no name of a variable", String::from_utf8_lossy(key)));
+            return Err(format!("`{}` is not a valid environment variable name", String::from_utf8_lossy(key)));
         }
         let shared = |path: &&Bytes| !path.windows(2).any(|two| two == b"%a");
         if self.array.is_some() && [stdout, stderr].into_iter().flatten().any(|path| shared(&path)) {
             return Err(
-                "the tasks of an array would write over each other's output: put %a into the file's name"
+                "the tasks of an array would write over each other's output: put %a into the file name"
                     .into(),
             );
         }
@@ -261,7 +261,7 @@ impl Spec {
 }
 
 impl Setting {
-    /// In this directory, with nothing to read, output that is kept, and an empty environment.
+    /// Creates an environment in `dir` with no input, no variables, and output that homing stores.
     #[must_use]
     pub fn of(dir: Bytes) -> Setting {
         Setting {
@@ -276,10 +276,10 @@ impl Setting {
     }
 }
 
-/// A name must not look like a job's number.
+/// Validates a job name, which must not look like a job number.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Returns a message that describes the valid names.
 pub fn check_name(name: &str) -> Result<(), String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '+');
     if name.starts_with(|c: char| c.is_ascii_alphabetic())
@@ -289,7 +289,7 @@ pub fn check_name(name: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "a job's name is a letter and at most {} more of a-z, A-Z, 0-9, `-`, `.` and `+`, not `{}`",
+        "a job name must be a letter followed by at most {} of a-z, A-Z, 0-9, `-`, `.` and `+`, not `{}`",
         NAME_BYTES_MAX - 1,
         name.chars().take(NAME_BYTES_MAX).collect::<String>()
     ))

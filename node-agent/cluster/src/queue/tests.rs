@@ -1,4 +1,4 @@
-//! Random histories of the queue, and the rules that none of them may break.
+//! Tests of the queue, including random command sequences that must preserve its invariants.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ fn root() -> Setting {
 fn submit(queue: &mut Queue, spec: Spec) -> Result<u64, Refused> {
     match queue.apply(Command::Submit(Box::new(submission(spec))))? {
         Reply::Submitted { job } => Ok(job),
-        Reply::Done => panic!("no number"),
+        Reply::Done => panic!("expected a job number"),
     }
 }
 
@@ -48,7 +48,7 @@ fn a_job_runs_once_and_its_status_stays() {
     let mut queue = Queue::default();
     let job = submit(&mut queue, spec()).unwrap();
     take(&mut queue, job, 0, 0).unwrap();
-    assert_eq!(take(&mut queue, job, 0, 0), Ok(Reply::Done), "its home may ask again");
+    assert_eq!(take(&mut queue, job, 0, 0), Ok(Reply::Done), "the same home may repeat its claim");
     let task = TaskId { job, index: 0 };
     let elsewhere = Command::Take { task, attempt: 0, node: NODES[1], at_unix_ms: 2 };
     assert!(matches!(queue.apply(elsewhere), Err(Refused::Stale { .. })));
@@ -89,7 +89,7 @@ fn what_is_lost_is_run_again_only_if_the_user_wants_it() {
     }
     take(&mut queue, job, 0, 5).unwrap();
     end(&mut queue, job, 0, 5, End::Exit(1)).unwrap();
-    assert_eq!(queue.job(job).unwrap().end(), Some(&End::Exit(1)), "losses are no retries");
+    assert_eq!(queue.job(job).unwrap().end(), Some(&End::Exit(1)), "lost attempts do not count as retries");
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn only_its_owner_and_root_touch_a_job() {
     for by in [7, ANA, 0] {
         let held = queue.apply(Command::Hold { job, by });
         assert_eq!(held.is_ok(), by != 7, "{held:?}");
-        assert!(by == 7 || take(&mut queue, job, 0, 0).is_err(), "it is held");
+        assert!(by == 7 || take(&mut queue, job, 0, 0).is_err(), "a held job must not start");
         let resumed = queue.apply(Command::Resume { job, by });
         assert_eq!(resumed.is_ok(), by != 7, "{resumed:?}");
     }
@@ -228,7 +228,7 @@ fn the_limits_hold() {
     assert_eq!(submit(&mut queue, spec()), Err(Refused::TooMany));
     let mut other = submission(spec());
     other.owner.uid = 7;
-    assert!(queue.apply(Command::Submit(Box::new(other))).is_ok(), "one user does not stop another");
+    assert!(queue.apply(Command::Submit(Box::new(other))).is_ok(), "one user's limit must not block another user");
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn no_user_fills_the_memory_of_all_nodes() {
     cancel(&mut queue, first, None).unwrap();
     while submit(&mut queue, long()).is_ok() {}
     assert_eq!(submit(&mut queue, long()), Err(Refused::TooMany));
-    assert!(queue.job(first).is_none(), "what is over makes room");
+    assert!(queue.job(first).is_none(), "finished jobs are evicted to make space");
     let count = queue.jobs().count();
     assert!(
         (BYTES_PER_UID_MAX / SPEC_BYTES_MAX..=BYTES_PER_UID_MAX / (SPEC_BYTES_MAX - 1000)).contains(&count)
@@ -346,7 +346,7 @@ fn a_node_that_is_gone_loses_what_it_ran_and_nobody_runs_it_again() {
     assert!(queue.ready().is_empty());
 }
 
-/// What a client or an agent may say at any time, sensible or not.
+/// Generates arbitrary commands, valid or not, that a client or agent could send.
 fn commands() -> impl Strategy<Value = Command> {
     let node = prop::sample::select(NODES.to_vec());
     let uid = prop::sample::select(vec![0, ANA, 7]);
@@ -391,7 +391,7 @@ fn commands() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// The states of all tasks of all jobs, and where they are.
+/// Returns the attempt number and state of every task of every job.
 fn states(queue: &Queue) -> BTreeMap<TaskId, (u32, State)> {
     let mut states = BTreeMap::new();
     for job in queue.jobs() {
@@ -409,7 +409,7 @@ fn states(queue: &Queue) -> BTreeMap<TaskId, (u32, State)> {
     states
 }
 
-/// The arrows of the diagram, with the attempt numbers that go with them.
+/// Returns whether a transition is in the state diagram, with the right attempt numbers.
 fn is_legal(before: &(u32, State), now: &(u32, State)) -> bool {
     let ((old, from), (new, to)) = (before, now);
     match (from, to) {
@@ -437,7 +437,7 @@ fn check(queue: &Queue) {
         assert!(job.spec.array.and_then(|array| array.at_once()).is_none_or(|most| active <= most));
         let waiting: BTreeSet<u32> = job.waiting().map(|(task, _)| task.index).collect();
         let expected = states.iter().filter(|(id, (_, state))| id.job == job.id && *state == State::Waiting);
-        assert_eq!(waiting, expected.map(|(id, _)| id.index).collect(), "none is lost, none waits twice");
+        assert_eq!(waiting, expected.map(|(id, _)| id.index).collect(), "each waiting task is listed exactly once");
         assert_eq!(job.waiting().count(), waiting.len());
         assert_eq!(job.is_over(), !queue.live.contains(&job.id));
         assert_eq!(job.is_over(), job.over_at_unix_ms.is_some());
@@ -467,7 +467,7 @@ proptest! {
         for command in history {
             let before = queue.clone();
             let result = queue.apply(command.clone());
-            prop_assert_eq!(&result, &twin.apply(command), "it is deterministic");
+            prop_assert_eq!(&result, &twin.apply(command), "the queue must be deterministic");
             let (old, new) = (states(&before), states(&queue));
             for (id, state) in &new {
                 let was = old.get(id);
@@ -476,7 +476,7 @@ proptest! {
             prop_assert!(old.keys().all(|id| new.contains_key(id)), "no task vanishes");
             match &result {
                 Err(_) => prop_assert_eq!(&queue, &before, "a refused command changes nothing"),
-                Ok(Reply::Submitted { job }) => prop_assert!(acknowledged.insert(*job), "each has its own number"),
+                Ok(Reply::Submitted { job }) => prop_assert!(acknowledged.insert(*job), "job numbers must be unique"),
                 Ok(Reply::Done) => {}
             }
             check(&queue);

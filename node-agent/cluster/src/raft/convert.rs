@@ -1,4 +1,4 @@
-//! The raft crate's types from and to the plain ones.
+//! Conversions between the raft crate's types and homing's plain serializable types.
 
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, EntryType, HardState,
@@ -93,7 +93,7 @@ pub(super) fn message_out(message: &eraftpb::Message) -> Message {
     }
 }
 
-/// `None` if no message has this number.
+/// Converts a message to the raft crate's type. Returns `None` for an unknown message type.
 pub(super) fn message_in(message: &Message) -> Option<eraftpb::Message> {
     let mut made = eraftpb::Message::default();
     made.set_msg_type(ALL_KINDS.iter().copied().find(|kind| *kind as i32 == message.kind)?);
@@ -111,7 +111,8 @@ pub(super) fn message_in(message: &Message) -> Option<eraftpb::Message> {
     Some(made)
 }
 
-/// One change of the voters; of more than one, all at once, and the end of it follows by itself.
+/// Builds one configuration change. Several changes are applied together by joint consensus, which is left
+/// automatically.
 pub(super) fn changes_in(changes: &[Change]) -> ConfChangeV2 {
     let single = |change: &Change| {
         let (kind, id) = match *change {

@@ -1,4 +1,4 @@
-//! The log as the raft crate reads it: in memory, a mirror of what is on disk.
+//! The in-memory copy of the on-disk log, which the raft crate reads through its `Storage` trait.
 
 use std::cell::Cell;
 
@@ -9,18 +9,18 @@ use super::convert::{conf_in, entry_in, hard_in, snapshot_in};
 use super::eraftpb;
 use crate::rows::{Batch, Conf, Hard, Saved, Snapshot};
 
-/// The log, and what is known of the disk.
+/// In-memory copy of the Raft log and of the hard state.
 #[derive(Debug)]
 pub(super) struct Log {
     entries: Vec<Entry>,
-    /// The index and term before the first entry.
+    /// Index and term of the entry that precedes the first stored entry.
     start: (u64, u64),
     pub(super) hard: Hard,
-    /// The voters at the index of the snapshot on disk: where the log is taken up after a restart.
+    /// Voter configuration at the index of the on-disk snapshot, which is where the log resumes after a restart.
     conf: Conf,
-    /// For a server that lags behind the log.
+    /// Snapshot to send to a Raft server that needs entries which have been compacted away.
     fresh: Option<Snapshot>,
-    /// A server lags behind the log, and `fresh` is too old for it.
+    /// Set when a lagging Raft server needs a snapshot and `cached_snapshot` is missing or too old for it.
     wanted: Cell<bool>,
 }
 
@@ -36,7 +36,7 @@ impl Log {
         }
     }
 
-    /// Takes over what the batch brings to the disk.
+    /// Applies a batch that was written to disk to the in-memory log.
     pub(super) fn take(&mut self, batch: &Batch) {
         if batch.clear {
             self.entries.clear();
@@ -55,17 +55,17 @@ impl Log {
         }
     }
 
-    /// Whether somebody waits for [`Log::offer`].
+    /// Returns whether the raft crate is waiting for [`Log::set_snapshot`], and clears that flag.
     pub(super) fn wants_snapshot(&self) -> bool {
         self.wanted.take()
     }
 
-    /// Keeps a snapshot for those who lag behind.
+    /// Caches a snapshot to send to lagging Raft servers.
     pub(super) fn offer(&mut self, snapshot: Snapshot) {
         self.fresh = Some(snapshot);
     }
 
-    /// The index before the first entry.
+    /// Returns the index of the entry that precedes the first stored entry.
     pub(super) fn start(&self) -> u64 {
         self.start.0
     }
@@ -122,7 +122,7 @@ impl Storage for Log {
         Ok(self.last())
     }
 
-    /// A snapshot must name whoever it is for among the voters and learners, or it is ignored there.
+    /// Returns a snapshot for server `to`. It must list `to` as a voter or learner, or that server ignores it.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<eraftpb::Snapshot> {
         match &self.fresh {
             Some(snapshot)
@@ -132,7 +132,7 @@ impl Storage for Log {
             }
             _ => {
                 self.wanted.set(true);
-                // The only error here that the crate takes without a panic: it asks again.
+                // This is the only error that the raft crate accepts here without panicking; it retries later.
                 Err(StorageError::SnapshotTemporarilyUnavailable.into())
             }
         }

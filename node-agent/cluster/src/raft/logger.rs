@@ -1,4 +1,4 @@
-//! What the raft crate logs, as events of `tracing`.
+//! Forwards the raft crate's `slog` records to `tracing`.
 
 use std::fmt::{Arguments, Write};
 
@@ -16,12 +16,12 @@ impl Drain for ToTracing {
 
     fn log(&self, record: &Record<'_>, _: &OwnedKVList) -> Result<(), Never> {
         let mut text = Line(record.msg().to_string());
-        // A line that cannot be completed is told as far as it goes.
+        // If a key-value pair cannot be formatted, log the part of the line that was.
         let _ = record.kv().serialize(record, &mut text);
         match record.level() {
             Level::Critical | Level::Error => tracing::error!("raft: {}", text.0),
             Level::Warning => tracing::warn!("raft: {}", text.0),
-            // The crate tells each election at this level; the agent's own log says what matters of it.
+            // The raft crate logs every election at info level; the agent's own log reports the important changes.
             Level::Info | Level::Debug => tracing::debug!("raft: {}", text.0),
             Level::Trace => tracing::trace!("raft: {}", text.0),
         }

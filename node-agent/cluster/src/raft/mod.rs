@@ -1,25 +1,27 @@
-//! Agreement: the one room that knows the raft crate. Sans-IO: ticks, messages and proposals in; messages and what was
-//! agreed out. It writes to a [`Disk`] that is handed in, and promises nothing to anybody before that.
+//! Raft consensus: the only module that uses the raft crate. It is sans-IO: ticks, messages and proposals go in;
+//! messages and committed entries come out. It persists to a caller-supplied [`Disk`] before it sends any vote or
+//! acknowledgement.
 //!
-//! # What must be known of the crate
+//! # Pitfalls of the raft crate
 //!
-//! Its documentation says little of these, and each breaks agreement when it is overlooked.
+//! The crate's documentation barely mentions these, and overlooking any of them breaks consensus.
 //!
-//! | what the crate does | what follows, and where |
+//! | behaviour of the crate | how this module handles it |
 //! |---|---|
-//! | It hands out messages in two heaps. Those of `take_persisted_messages` are promises: votes, and acknowledgements of entries. | They leave after the disk has the entries and the vote, else a server that restarts votes twice ([`Core::ready`]). |
-//! | `advance_append` can say that more is agreed, and the next `Ready` does not say it again. | It goes into the hard state that is kept here at once; it needs no write of its own. |
-//! | The entry that ends a change of voters has no data, like the first one of a new leader. | Entries are told apart by their type first. |
-//! | It ends a change of voters by itself only as long as the same server leads. | The next leader ends it (`plan`). |
-//! | A server ignores a snapshot whose voters and learners do not name it. | A snapshot is made for whom it is for (`log`). |
-//! | It waits for word of a snapshot that it has sent, and sends that server nothing else meanwhile. | [`Core::snapshot_sent`] is called in any case, also when the snapshot was thrown away. |
-//! | It panics over a log with gaps, over most errors of its `Storage`, and over answers to a leader that was removed. | The log is checked before it is opened (`whole`), such answers are dropped, and the driver takes any other panic for [`Broken::Panic`]. |
-//! | Proposals can be lost, and be agreed on twice. | Each has a [`Request`] by which it is repeated, and applied once. |
-//! | Nobody tells a server that it was removed, and a number that is used again is taken for the server that had it. | Numbers come from the nodes' keys; a node that joins anew has another key. |
-//! | By default a server that was cut off forces an election when it is back, a leader without a majority goes on leading, and a message holds one entry. | All of this is set in [`Core::open`]. |
+//! | It returns messages in two groups. Those from `take_persisted_messages` are votes and acknowledgements of entries. | They are sent only after the entries and the vote are on disk; otherwise a restarted server could vote twice ([`RaftCore::process_ready`]). |
+//! | `advance_append` can advance the commit index, and the next `Ready` does not report that again. | The in-memory hard state is updated immediately; this needs no disk write of its own. |
+//! | The entry that ends a joint configuration has no data, like the first entry of a new leader. | Entries are distinguished by their type first. |
+//! | It leaves a joint configuration automatically only as long as the leader stays the same. | The next leader leaves it (`plan`). |
+//! | A server ignores a snapshot that does not list it as a voter or learner. | A snapshot is only sent if it lists its recipient (`log`). |
+//! | After sending a snapshot it sends that server nothing else until the result is reported. | [`RaftCore::snapshot_sent`] is always called, even when the snapshot was dropped. |
+//! | It panics on a log with gaps, on most errors of its `Storage`, and on replies to a leader that was removed. | The log is validated before it is opened (`snapshot`), such replies are dropped, and the driver turns any other panic into [`FatalError::Panic`]. |
+//! | Proposals can be lost, or be committed twice. | Each has a [`ProposalId`], so it can be retried and is applied only once. |
+//! | A server is not notified of its removal, and a reused ID is mistaken for the server that had it before. | IDs are derived from the nodes' keys; a node that rejoins has a new key. |
+//! | By default a partitioned server forces an election when it reconnects, a leader without a quorum stays leader, and a message carries one entry. | [`RaftCore::open`] overrides all of these defaults. |
 //!
-//! Its types end in `convert`: what peers send and what the disk holds is read by [`transport::wire`]. Protobuf only parses
-//! the changes of voters, which stand in the log and come from leaders alone.
+//! The crate's types are converted in `convert`: messages from peers and data on disk are decoded by
+//! [`transport::wire`]. Protobuf only parses configuration changes, which are stored in the log and come from leaders
+//! only.
 
 use std::collections::BTreeMap;
 
@@ -47,26 +49,26 @@ pub use out::{Agreed, Broken, Out, Pace};
 pub use voters::{CLOSE_ENTRIES, Status};
 pub use whole::{decode, founded};
 
-/// One server's part in agreeing.
+/// The Raft state machine of one server.
 pub struct Core {
     id: u64,
     node: RawNode<Log>,
     state: State,
-    /// The voters as of what is applied.
+    /// Voter configuration as of the last applied entry.
     conf: Conf,
-    /// The index of the snapshot on disk, or of a later one that was too long.
+    /// Index of the on-disk snapshot, or of a later snapshot that was skipped because it was too large.
     snapshot_at: u64,
     ticks: u64,
-    /// In ticks; only of those who said anything since this server was started.
+    /// Tick of the last message from each peer that has sent one since this server started.
     heard: BTreeMap<u64, u64>,
     broken: Option<Broken>,
 }
 
 impl Core {
-    /// Takes up the log where it was left. `id` is never that of another server, not even of one long gone.
+    /// Resumes Raft from a stored log. `id` must never have been used by another server, even one removed long ago.
     ///
     /// # Errors
-    /// [`Broken`].
+    /// [`FatalError`] if the stored log is inconsistent or its snapshot cannot be decoded.
     pub fn open(id: u64, saved: &Saved, pace: Pace) -> Result<Core, Broken> {
         let (applied, state, conf) = match &saved.snapshot {
             None => (0, State::default(), Conf::default()),
@@ -94,25 +96,25 @@ impl Core {
         Ok(Core { id, node, state, conf, snapshot_at: applied, ticks: 0, heard, broken: None })
     }
 
-    /// What is agreed, as far as this server has applied it.
+    /// Returns the replicated state, as far as this server has applied the log.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Whether this server leads.
+    /// Returns whether this server is the leader.
     #[must_use]
     pub fn leads(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
-    /// Who leads, or 0 if nobody is known to.
+    /// Returns the Raft ID of the leader, or 0 if no leader is known.
     #[must_use]
     pub fn leader(&self) -> u64 {
         self.node.raft.leader_id
     }
 
-    /// [`TICK_MS`] are over.
+    /// Advances the Raft clock by one tick. Call this every [`TICK_MS`] milliseconds.
     pub fn tick(&mut self) {
         self.ticks += 1;
         self.node.tick();
@@ -121,28 +123,29 @@ impl Core {
         }
     }
 
-    /// Stands for election at once if nobody else votes: there is nobody to wait for.
+    /// Starts an election immediately if this server is the only voter, instead of waiting for the election timeout.
     pub fn hurry(&mut self) {
         if self.conf.voters == [self.id] && self.conf.voters_outgoing.is_empty() {
-            // Refused while something is to be applied first; then the usual time passes.
+            // This fails while entries remain to be applied; the normal election timeout then takes over.
             let _ = self.node.campaign();
         }
     }
 
-    /// Takes in what another server says.
+    /// Handles a Raft message from another server.
     pub fn step(&mut self, message: &Message) {
         if message.to != self.id || message.entries.len() > ENTRIES_MAX {
             return;
         }
         if self.leads() && self.node.raft.prs().get(self.id).is_none() {
-            // It led its own removal to the end. The crate panics on an answer now; the others find a leader.
+            // This leader has committed its own removal. The raft crate would panic on a reply now; the others will
+            // elect a new leader.
             return;
         }
         if !self.is_heard(message.from) {
             return;
         }
         let Some(made) = message_in(message) else { return };
-        // Only leaders change the voters, and not because somebody says so.
+        // Only the leader may propose configuration changes, so drop forwarded ones.
         let normal = |entry: &eraftpb::Entry| entry.get_entry_type() == EntryType::EntryNormal;
         if made.get_msg_type() == MessageType::MsgPropose && !made.get_entries().iter().all(normal) {
             return;
@@ -150,12 +153,13 @@ impl Core {
         if self.heard.len() < NODES_MAX || self.heard.contains_key(&message.from) {
             self.heard.insert(message.from, self.ticks);
         }
-        // What does not fit here and now is dropped, as if it had been lost.
+        // A message that is invalid in the current state is dropped, as if it had been lost.
         let _ = self.node.step(made);
     }
 
-    /// Whether somebody has a say here: whoever has a part in the log, as also one that is about to lose it; a server; or
-    /// one that this server has not heard of yet, for it may have been admitted lately, and may even lead.
+    /// Returns whether Raft messages from `from` are accepted. They are if the sender is in the voter configuration
+    /// (even if about to be removed), has the server role, or is unknown and was never removed: it may have joined
+    /// recently, and may even be the leader.
     fn is_heard(&self, from: u64) -> bool {
         let membership = &self.state.membership;
         let node = || membership.nodes().iter().find(|(id, _)| log_number(**id) == from);
@@ -163,28 +167,29 @@ impl Core {
         self.conf.names(from) || node().map_or_else(|| !is_gone(), |(_, node)| node.role == Role::Server)
     }
 
-    /// Brings a proposal on its way; false if it is of no use now, since nobody leads or too much waits.
+    /// Submits a proposal. Returns false if it was dropped because there is no leader or too much is uncommitted.
     ///
-    /// Also true does not mean that it arrives: whoever proposes repeats it until its outcome is known.
+    /// True does not guarantee that it will be committed: the proposer must retry until it knows the outcome.
     pub fn propose(&mut self, encoded: Vec<u8>) -> bool {
         self.node.propose(Vec::new(), encoded).is_ok()
     }
 
-    /// A message to this server was not delivered.
+    /// Reports that a message to server `id` could not be delivered.
     pub fn unreachable(&mut self, id: u64) {
         self.node.report_unreachable(id);
     }
 
-    /// A snapshot to this server was delivered, or was not.
+    /// Reports whether a snapshot was delivered to server `id`.
     pub fn snapshot_sent(&mut self, id: u64, arrived: bool) {
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.node.report_snapshot(id, status);
     }
 
-    /// Does what is to be done, in the order that keeps every promise. After an error this server must not go on.
+    /// Persists and applies pending entries in the order that Raft requires, and returns the messages to send. After an
+    /// error this server must stop.
     ///
     /// # Errors
-    /// [`Broken`], now and from then on.
+    /// [`FatalError`]; every later call returns the same error.
     pub fn ready(&mut self, disk: &mut dyn Disk) -> Result<Out, Broken> {
         if let Some(broken) = &self.broken {
             return Err(broken.clone());
@@ -209,8 +214,8 @@ impl Core {
             }
             self.apply(ready.take_committed_entries(), &mut out)?;
             batch.append = ready.entries().iter().map(entry_out).collect();
-            // A commit that is news alone can be forgotten: it is learned again. With anything else it goes along,
-            // so that whoever acknowledges the end of a change of voters does not forget its beginning.
+            // A new commit index alone need not be persisted, because it is learned again. It is written with any other
+            // change, so that a server that acknowledges the end of a joint configuration cannot forget its start.
             let hard = ready.hs().map(hard_out);
             if let Some(hard) = hard {
                 self.node.mut_store().hard = hard;
@@ -247,7 +252,7 @@ impl Core {
         for entry in entries {
             let index = entry.index;
             let language = |reason: String| Broken::Language { index, reason };
-            // By type first: the entry that ends a change of voters has no data either.
+            // Match on the type first: the entry that ends a joint configuration has no data either.
             match entry.get_entry_type() {
                 EntryType::EntryNormal if entry.data.is_empty() => self.pass(index, out),
                 EntryType::EntryNormal => {
@@ -290,27 +295,27 @@ fn parse<T: protobuf::Message>(bytes: &[u8]) -> Result<T, String> {
     T::parse_from_bytes(bytes).map_err(|error| error.to_string())
 }
 
-/// One tick of a server's clock, in milliseconds.
+/// Length of one Raft tick, in milliseconds.
 pub const TICK_MS: u64 = 100;
 
-/// A leader that is silent for so long is dead for the others: one second, to two by chance.
+/// Minimum election timeout, in ticks. The actual timeout is random, between one and two seconds.
 const ELECTION_TICKS: usize = 10;
 
 const HEARTBEAT_TICKS: usize = 2;
 
-/// How often a leader looks after the voters, in ticks.
+/// Interval at which the leader checks whether the voter configuration must change, in ticks.
 const STEP_TICKS: u64 = 5;
 
-/// Entries that one message brings, in bytes, unless a single one is larger.
+/// Maximum total size of the entries in one message, in bytes. A single larger entry is still sent.
 const MESSAGE_ENTRIES_BYTES: u64 = 256 * 1024;
 
-/// Entries that one message brings.
+/// Maximum number of entries accepted in one message.
 const ENTRIES_MAX: usize = 65_536;
 
-/// Unacknowledged messages with entries to one server.
+/// Maximum number of unacknowledged append messages to one server.
 const MESSAGES_IN_FLIGHT: usize = 64;
 
-/// Proposals that wait for a majority, in bytes; more are refused.
+/// Maximum total size of uncommitted proposals, in bytes. Further proposals are rejected.
 const UNCOMMITTED_BYTES: u64 = 16 * 1024 * 1024;
 
 const APPLIED_AT_ONCE_BYTES: u64 = 4 * 1024 * 1024;

@@ -1,4 +1,4 @@
-//! What comes of a step.
+//! Output, errors and timing parameters of the Raft state machine.
 
 use raft::eraftpb;
 
@@ -8,51 +8,52 @@ use super::super::state::Outcome;
 use super::ELECTION_TICKS;
 use super::convert::message_out;
 
-/// What comes out of a server.
+/// Output of one round of Raft processing.
 #[derive(Debug, Default)]
 pub struct Out {
-    /// For other servers; each may be lost.
+    /// Messages to send to other Raft servers. Any of them may be lost.
     pub messages: Vec<Message>,
-    /// What was agreed since the last time, in order.
+    /// Entries committed since the previous output, in log order.
     pub agreed: Vec<Agreed>,
-    /// What is agreed came as a whole, and not entry by entry.
+    /// Whether the replicated state was replaced by a snapshot instead of being updated entry by entry.
     pub replaced: bool,
 }
 
-/// One entry that was agreed on and applied.
+/// A log entry that was committed and applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Agreed {
-    /// Its place in the log.
+    /// Log index of the entry.
     pub index: u64,
-    /// Who asked for what; `None` if the entry is the log's own.
+    /// The proposal in the entry; `None` for Raft's internal entries.
     pub proposal: Option<Proposal>,
-    /// What came of it.
+    /// ID of the proposal and the result of applying it.
     pub outcome: Option<(Request, Outcome)>,
 }
 
-/// Why a server takes part no more.
+/// An error after which a server stops taking part in Raft.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
-    /// What must not be forgotten could not be written.
-    #[error("the log cannot be written: {0}")]
+    /// The log or the hard state could not be written to disk.
+    #[error("the Raft log cannot be written: {0}")]
     Disk(String),
-    /// Another server said something that this one does not understand.
+    /// A log entry or snapshot from another server cannot be decoded.
     #[error(
-        "entry {index} of the log is not understood here ({reason}); is this homing older than the others?"
+        "cannot decode Raft log entry {index} ({reason}); is this node's homing version older than the others'?"
     )]
     Language {
-        /// The index of the entry.
+        /// Log index of the entry.
         index: u64,
-        /// What decoding it said.
+        /// The decoding error.
         reason: String,
     },
-    /// The log on disk contradicts itself.
-    #[error("the log on disk cannot be used: {0}")]
+    /// The log on disk is inconsistent.
+    #[error("the Raft log on disk is corrupt: {0}")]
     Damaged(String),
-    /// What the others remember of this server is not what it knows, as after a disk was restored from an older copy.
+    /// The raft crate panicked because this server's log contradicts what its peers know of it, for example after its
+    /// disk was restored from an older backup.
     #[error(
-        "its log does not fit the others' ({0}); if its disk was restored from a copy, remove this node \
-         (homing node revoke) and let it join again"
+        "its Raft log conflicts with the other servers' logs ({0}); if its disk was restored from a \
+         backup, remove this node (homing node revoke) and let it join again"
     )]
     Panic(String),
 }
@@ -63,12 +64,12 @@ impl Out {
     }
 }
 
-/// How patient a server is. Each draws from this range anew, so that two rarely stand for election at once.
+/// Range of the election timeout. Each timeout is drawn from it at random, so that two servers rarely campaign at once.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Without a leader for this many ticks a server stands for election.
+    /// Minimum number of ticks without a leader before a server starts an election.
     pub election_ticks: usize,
-    /// Or for almost this many.
+    /// Exclusive upper bound of the election timeout, in ticks.
     pub election_ticks_max: usize,
 }
 

@@ -1,55 +1,56 @@
-//! What a leader does about the voters, so that they follow what is agreed on the servers: a pure function.
+//! Plans the configuration changes that make the Raft voters match the servers in the replicated membership. Pure
+//! logic.
 
 use std::collections::BTreeSet;
 
 use crate::rows::Conf;
 
-/// What a leader knows.
+/// The leader's view of the Raft servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Picture {
-    /// Its own number.
+    /// Raft ID of the leader.
     pub(super) me: u64,
-    /// Who votes and who follows.
+    /// Current voters and learners.
     pub(super) conf: Conf,
-    /// The servers that belong to the cluster.
+    /// Raft IDs of the members that have the server role.
     pub(super) servers: BTreeSet<u64>,
-    /// Those that have nearly all of the log.
+    /// Servers that have replicated nearly all of the log.
     pub(super) caught_up: BTreeSet<u64>,
-    /// Those that were heard lately.
+    /// Servers from which a message was received recently.
     pub(super) alive: BTreeSet<u64>,
 }
 
-/// What to do next.
+/// The leader's next reconfiguration step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// End the change of voters that is under way.
+    /// Leave the current joint configuration.
     Leave,
-    /// Change these at once.
+    /// Apply these changes atomically.
     Change(Vec<Change>),
-    /// Let this one lead.
+    /// Transfer leadership to this server.
     Yield(u64),
 }
 
-/// What becomes of one server.
+/// A change to the Raft role of one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Change {
-    /// It votes.
+    /// Make the server a voter.
     Voter(u64),
-    /// It follows.
+    /// Make the server a non-voting learner.
     Learner(u64),
-    /// It does neither.
+    /// Remove the server from the configuration.
     Remove(u64),
 }
 
-/// The next step, if anything is to be done.
+/// Returns the next reconfiguration step, or `None` if the configuration is as it should be.
 ///
-/// One, three or five servers vote, as many as there are servers for: an even number would stand no more failures and
-/// make each decision dearer. A newcomer follows first and votes when it has the log. A voter that was not heard for
-/// long gives its vote to a server that follows.
+/// One, three or five servers vote, as many as are available: an even number would tolerate no more failures and make
+/// each commit more expensive. A new server starts as a learner and becomes a voter once it has caught up. A voter that
+/// has been silent for a long time is replaced by a learner.
 pub(super) fn next_step(picture: &Picture) -> Option<Step> {
     let Picture { me, conf, servers, caught_up, alive } = picture;
     if !conf.voters_outgoing.is_empty() {
-        // The leader that began the change may be gone, and then nobody else ends it.
+        // The leader that entered the joint configuration may be gone, and the raft crate then never leaves it.
         return Some(Step::Leave);
     }
     if let Some(newcomer) = servers.iter().find(|server| !conf.names(**server)) {
@@ -82,14 +83,15 @@ pub(super) fn next_step(picture: &Picture) -> Option<Step> {
     let gone = |id: &&u64| !servers.contains(id);
     let mut changes: Vec<Change> = Vec::new();
     changes.extend(chosen.iter().filter(|id| !conf.voters.contains(id)).map(|id| Change::Voter(*id)));
-    // A leader keeps its vote until another one leads: who has carried out its own removal can tell nobody that it is over.
+    // The leader stays a voter until leadership is transferred: once it has applied its own removal, it cannot announce
+    // the commit.
     let retired = conf.voters.iter().filter(|id| !chosen.contains(id) && (!leaves || *id != me));
     changes.extend(retired.map(|id| if gone(&id) { Change::Remove(*id) } else { Change::Learner(*id) }));
     changes.extend(conf.learners.iter().filter(gone).map(|id| Change::Remove(*id)));
     (!changes.is_empty()).then_some(Step::Change(changes))
 }
 
-/// More voters make each decision slower and hardly safer.
+/// Maximum number of voters. More would make each commit slower and hardly safer.
 const VOTERS_MAX: usize = 5;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Who votes: how agreement is at one server, and what its leader does about the voters.
+//! Raft status of a server, and the leader's maintenance of the voter configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,33 +11,33 @@ use super::plan::{Picture, Step, next_step};
 use crate::membership::log_number;
 use crate::rows::Conf;
 
-/// How agreement is at one server.
+/// Raft status of one server.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Status {
-    /// Its number.
+    /// Raft ID of this server.
     pub id: u64,
-    /// `leader`, `follower`, `candidate`, or `learner` for one that does not vote.
+    /// `leader`, `follower`, `candidate`, or `learner` for a non-voting server.
     pub role: String,
-    /// Who leads, or 0 if nobody is known to.
+    /// Raft ID of the leader, or 0 if no leader is known.
     pub leader: u64,
-    /// The term.
+    /// Current Raft term.
     pub term: u64,
-    /// Agreed up to this index.
+    /// Index of the last committed entry.
     pub commit: u64,
-    /// Applied up to this index.
+    /// Index of the last applied entry.
     pub applied: u64,
-    /// The first index that is still there as an entry.
+    /// Index of the first entry that has not been compacted away.
     pub first: u64,
-    /// Who votes and who follows.
+    /// Current voters and learners.
     pub conf: Conf,
-    /// As the leader knows it: up to which index each server has the log.
+    /// Last log index replicated to each server. Empty unless this server is the leader.
     pub matched: BTreeMap<u64, u64>,
-    /// As the leader knows it: who was heard lately.
+    /// This server and those from which it has recently received a message. Complete only on the leader.
     pub alive: BTreeSet<u64>,
 }
 
 impl Core {
-    /// Lets the voters follow what is agreed on the servers; the leader alone does it.
+    /// Takes one step towards making the voters match the replicated membership. Only the leader calls this.
     pub(super) fn arrange(&mut self) {
         let result = match next_step(&self.picture()) {
             None => return,
@@ -49,7 +49,7 @@ impl Core {
             }
         };
         if let Err(error) = result {
-            tracing::debug!("the voters are not changed now: {error}");
+            tracing::debug!("Raft configuration change postponed: {error}");
         }
     }
 
@@ -73,7 +73,7 @@ impl Core {
         }
     }
 
-    /// How agreement is here.
+    /// Returns the Raft status of this server.
     #[must_use]
     pub fn status(&self) -> Status {
         let raft = &self.node.raft;
@@ -104,8 +104,8 @@ impl Core {
     }
 }
 
-/// Who is silent for so long gives its vote to another: 30 seconds.
+/// Ticks of silence after which a voter is replaced by a learner (30 seconds).
 const SILENT_TICKS: u64 = 300;
 
-/// A newcomer with all but so many entries may vote.
+/// Maximum number of entries by which a learner may lag and still be promoted to voter.
 pub const CLOSE_ENTRIES: u64 = 100;

@@ -1,11 +1,11 @@
-//! What is agreed as a whole: the snapshots that stand for the beginning of the log.
+//! Raft snapshots: creation, installation, log compaction, and validation of the stored log.
 
 use super::{Broken, Core};
 use crate::rows::{Batch, Conf, Disk, Entry, Hard, Saved, Snapshot};
 use crate::state::State;
 
 impl Core {
-    /// Takes over a snapshot from the leader in place of the log.
+    /// Installs a snapshot from the leader, replacing the whole log.
     pub(super) fn install(&mut self, snapshot: &Snapshot, batch: &mut Batch) -> Result<(), Broken> {
         self.state = decode(snapshot.index, &snapshot.state)?;
         self.conf = snapshot.conf.clone();
@@ -16,15 +16,16 @@ impl Core {
         Ok(())
     }
 
-    /// Replaces old entries by a snapshot when there are many. Some stay, so that a server that was away for a moment
-    /// needs no snapshot.
+    /// Replaces old entries with a snapshot once enough have accumulated. Keeps the most recent ones, so that a server
+    /// that was down briefly needs no snapshot.
     pub(super) fn compact(&mut self, disk: &mut dyn Disk) -> Result<(), Broken> {
         let applied = self.state.applied();
         if applied < self.snapshot_at + COMPACT_AFTER {
             return Ok(());
         }
         let Some(snapshot) = self.snapshot()? else {
-            // A log that grows is better than a cluster that agrees on nothing any more, also not to forget a job.
+            // Let the log grow. Failing here would stop all commits, including those that delete jobs and shrink the
+            // state.
             self.snapshot_at = applied;
             return Ok(());
         };
@@ -36,25 +37,25 @@ impl Core {
         self.write(&batch, disk)
     }
 
-    /// All that is agreed, unless it is too much for a snapshot.
+    /// Returns a snapshot of the replicated state, or `None` if the state is too large to encode.
     pub(super) fn snapshot(&self) -> Result<Option<Snapshot>, Broken> {
         let index = self.state.applied();
         let mut state = Vec::new();
         if let Err(error) = transport::wire::encode_long(&self.state, &mut state) {
-            tracing::error!("what is agreed is too much, so that the log grows: {error}");
+            tracing::error!("replicated state is too large for a snapshot, so the Raft log cannot be compacted: {error}");
             return Ok(None);
         }
-        let term = self.node.store().term_at(index).ok_or(Broken::Damaged(format!("no entry {index}")))?;
+        let term = self.node.store().term_at(index).ok_or(Broken::Damaged(format!("log entry {index} is missing")))?;
         Ok(Some(Snapshot { index, term, conf: self.conf.clone(), state }))
     }
 }
 
-/// The disk of the first server of a cluster, on which `state` is agreed.
+/// Returns the initial disk contents of a cluster's first server, with `state` as the replicated state.
 ///
-/// It begins with a snapshot, so that everybody who joins gets the state and the voters from one.
+/// The log starts with a snapshot, so that every joining server receives the state and the voters as a snapshot.
 ///
 /// # Errors
-/// When the state cannot be encoded.
+/// Fails if the state cannot be encoded.
 pub fn founded(id: u64, state: &State) -> Result<Batch, Broken> {
     let (index, term) = (state.applied(), 1);
     let mut encoded = Vec::new();
@@ -65,21 +66,21 @@ pub fn founded(id: u64, state: &State) -> Result<Batch, Broken> {
     Ok(Batch { snapshot: Some(snapshot), start: Some((index, term)), hard: Some(hard), ..Batch::default() })
 }
 
-/// Reads a state as it stands in a snapshot.
+/// Decodes the replicated state from the snapshot taken at `index`.
 ///
 /// # Errors
-/// [`Broken::Language`].
+/// [`FatalError::Undecodable`] if the state is malformed or belongs to another index.
 pub fn decode(index: u64, encoded: &[u8]) -> Result<State, Broken> {
     let state: State = transport::wire::decode_long(encoded)
         .map_err(|error| Broken::Language { index, reason: error.to_string() })?;
     if state.applied() != index {
-        let reason = format!("the snapshot of {index} holds the state of {}", state.applied());
+        let reason = format!("snapshot at index {index} contains the state at index {}", state.applied());
         return Err(Broken::Language { index, reason });
     }
     Ok(state)
 }
 
-/// Looks for gaps: the crate would end the whole agent over them.
+/// Checks the stored log for gaps and out-of-range indices, on which the raft crate would panic and kill the agent.
 pub(super) fn check(saved: &Saved) -> Result<(), String> {
     let Saved { snapshot, start, entries, hard } = saved;
     let mut expected = start.0;
@@ -91,16 +92,16 @@ pub(super) fn check(saved: &Saved) -> Result<(), String> {
     }
     let at = snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
     if at < start.0 || at > expected {
-        return Err(format!("its snapshot of {at} does not belong to entries {} to {expected}", start.0 + 1));
+        return Err(format!("snapshot index {at} is outside the stored entries {} to {expected}", start.0 + 1));
     }
     if hard.commit < at || hard.commit > expected {
-        return Err(format!("{} entries are agreed, and there are {expected}", hard.commit));
+        return Err(format!("commit index {} is out of range; the last stored index is {expected}", hard.commit));
     }
     Ok(())
 }
 
-/// Entries since the last snapshot after which there is a new one.
+/// Number of entries applied since the last snapshot that triggers compaction.
 const COMPACT_AFTER: u64 = 1024;
 
-/// Entries that stay.
+/// Number of recent entries that compaction keeps.
 const ENTRIES_KEPT: u64 = 256;

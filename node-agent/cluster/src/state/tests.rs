@@ -40,7 +40,7 @@ fn what_comes_too_late_to_tell_is_refused() {
     for index in 2..=WINDOW + 2 {
         state.apply(index, proposal(u128::from(index), index - 1, undrain(1))).unwrap();
     }
-    // The result is forgotten, and the copy is refused instead of applied.
+    // The result has left the deduplication window, so the retry is rejected instead of applied.
     assert_eq!(state.outcome(&Request::numbered(1, 0)), None);
     assert_eq!(state.apply(WINDOW + 3, proposal(1, 0, drain(1))), Err(Refused::Late));
     assert_eq!(state.drains, Drains::default());
@@ -75,7 +75,8 @@ fn a_removed_node_takes_no_task() {
         let task = TaskId { job: 1, index: 0 };
         Command::Queue(queue::Command::Take { task, attempt: 0, node, at_unix_ms: 2 })
     };
-    // It was on its way when the node was removed: the task would be at its home for ever.
+    // The command was in flight when the node was removed. If accepted, the task would stay assigned to that node
+    // forever.
     let refused = Err(Refused::Membership(membership::Refused::UnknownNode));
     assert_eq!(state.apply(4, proposal(3, 2, take(leaves))), refused);
     assert_eq!(state.apply(5, proposal(4, 2, take(stays))), Ok(Reply::Queue(queue::Reply::Done)));

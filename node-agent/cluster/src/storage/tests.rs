@@ -43,7 +43,7 @@ fn the_disk_keeps_what_the_plain_model_keeps() {
     }
 }
 
-/// After a failed write the kernel shows what never got to the disk, and a new agent must not believe it.
+/// After a failed write the page cache holds data that never reached the disk, so a new agent must not read from it.
 #[test]
 fn a_log_is_read_from_the_disk() {
     let dir = tempfile::tempdir().unwrap();
@@ -66,8 +66,8 @@ fn a_log_is_read_from_the_disk() {
         std::fs::read(&path).unwrap();
     }) > 0;
     let read = from_disk(&|| drop(Storage::open(&path).unwrap()));
-    // A file system in memory has nothing but what it shows.
-    assert!(!has_disk || read >= 4 << 20, "{read} bytes");
+    // An in-memory file system has no disk to read from.
+    assert!(!has_disk || read >= 4 << 20, "only {read} bytes were read from disk");
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn a_damaged_log_is_refused_and_a_torn_end_is_cut() {
     assert!(matches!(Storage::open(&path), Err(StorageError::Unusable { .. })));
 }
 
-/// Wherever a bit is wrong, the log is what it was or is refused: never another one, and never a panic.
+/// With any single bit flipped, the log either reads back unchanged or is rejected. It never differs and never panics.
 #[test]
 fn fault_f35_a_flipped_bit() {
     let dir = tempfile::tempdir().unwrap();
@@ -104,7 +104,7 @@ fn fault_f35_a_flipped_bit() {
     for index in 2..200 {
         disk.write(&Batch { append: vec![entry(index, 1)], ..Batch::default() }).unwrap();
     }
-    // As a crash leaves it, and as an agent that ends does.
+    // Test both the file as left by a crash and as left by a clean shutdown.
     let crashed = std::fs::read(&path).unwrap();
     drop(disk);
     let closed = std::fs::read(&path).unwrap();
@@ -122,5 +122,5 @@ fn fault_f35_a_flipped_bit() {
             Err(error) => panic!("byte {at}: {error}"),
         }
     }
-    println!("{refused} of {times} were refused, the others did not matter");
+    println!("{refused} of {times} corrupted logs were rejected, the others read back unchanged");
 }

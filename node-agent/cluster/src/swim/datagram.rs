@@ -1,4 +1,4 @@
-//! One datagram of the watch that nodes keep over each other. Every part has a fixed size.
+//! Wire format of the SWIM failure detector's datagrams. Every part has a fixed size.
 //!
 //! ```text
 //!   version 2 | sender 8 | refutations 2 | receiver 8 | kind 1 | about 8 | probe 1      30 bytes
@@ -7,8 +7,8 @@
 //!                                                                                       = 1154 of 1162
 //! ```
 //!
-//! `foca` writes and reads its messages part by part through a [`Layout`]; what others sent is [read](Datagram::decode)
-//! as a whole before it comes to see any of it.
+//! `foca` encodes and decodes its messages part by part through [`WireCodec`]. A received datagram is
+//! [decoded](Datagram::decode) and validated as a whole before `foca` sees any of it.
 
 use bytes::{Buf, BufMut};
 use foca::{Codec, Header, Member, Message, ProbeNumber, State};
@@ -20,47 +20,47 @@ use transport::wire::{self, WireError};
 
 use super::start::Start;
 
-/// The first two bytes, by which these datagrams are told from those of the [gossip](policy::gossip).
+/// The first two bytes of a datagram, which distinguish it from a [gossip](policy::gossip) datagram.
 pub const VERSION: u16 = 0x7301;
 
-/// What one node tells another of who lives.
+/// A SWIM message with piggybacked membership updates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Datagram {
     pub(super) header: Header<Start>,
     pub(super) updates: Vec<Member<Start>>,
 }
 
-/// Why bytes are no such datagram.
+/// Error encoding or decoding a SWIM datagram.
 #[derive(Debug, thiserror::Error)]
 pub enum DatagramError {
-    /// Longer than a datagram.
-    #[error("{0} bytes where {MESSAGE_BYTES} are the most")]
+    /// The datagram exceeds the maximum size.
+    #[error("datagram of {0} bytes exceeds the limit of {MESSAGE_BYTES}")]
     TooLong(usize),
-    /// Of another version, or of something else.
-    #[error("it does not begin with version {VERSION:#x}")]
+    /// The datagram belongs to another version or protocol.
+    #[error("datagram does not start with version {VERSION:#x}")]
     Version,
-    /// A part is not what it should be.
-    #[error("cannot read or write a part")]
+    /// The header or an update is malformed.
+    #[error("cannot encode or decode the datagram's header or updates")]
     Wire(#[source] WireError),
-    /// Longer or shorter than it says.
-    #[error("its length is not what it says")]
+    /// The length does not match the message kind and the update count.
+    #[error("datagram length does not match its header")]
     Length,
-    /// A kind or a state that nobody has.
-    #[error("nothing has the number {0}")]
+    /// The message kind or member state has an unknown code.
+    #[error("unknown message kind or member state {0}")]
     Number(u8),
 }
 
 impl Datagram {
-    /// Whether these bytes are meant to be one.
+    /// Returns whether `bytes` start with the SWIM version prefix.
     #[must_use]
     pub fn is_meant_by(bytes: &[u8]) -> bool {
         bytes.starts_with(&VERSION.to_le_bytes())
     }
 
-    /// The datagram that these bytes are.
+    /// Decodes and validates a datagram.
     ///
     /// # Errors
-    /// Whatever they are instead.
+    /// Fails if `bytes` are not a well-formed datagram of this version.
     pub fn decode(bytes: &[u8]) -> Result<Datagram, DatagramError> {
         if bytes.len() > MESSAGE_BYTES {
             return Err(DatagramError::TooLong(bytes.len()));
@@ -80,7 +80,7 @@ impl Datagram {
         if rest.is_empty() { Ok(Datagram { header, updates }) } else { Err(DatagramError::Length) }
     }
 
-    /// The datagram as bytes.
+    /// Encodes the datagram.
     ///
     /// # Errors
     /// [`DatagramError::TooLong`] if it has too many updates.
@@ -94,19 +94,19 @@ impl Datagram {
         if bytes.len() > MESSAGE_BYTES { Err(DatagramError::TooLong(bytes.len())) } else { Ok(bytes) }
     }
 
-    /// Who sent it, as it says.
+    /// Returns the sender that the header names.
     #[must_use]
     pub fn sender(&self) -> NodeNumber {
         self.header.src.node
     }
 }
 
-/// The others are so short that nothing rides with them.
+/// Returns whether this kind of message carries piggybacked membership updates.
 fn has_updates(message: &Message<Start>) -> bool {
     !matches!(message, Message::Announce | Message::TurnUndead | Message::Broadcast)
 }
 
-/// How `foca` writes the parts of its messages.
+/// The codec with which `foca` encodes and decodes the parts of its messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Layout;
 
@@ -126,7 +126,7 @@ impl Codec<Start> for Layout {
             Message::Feed => (8, nobody, 0),
             Message::Gossip => (9, nobody, 0),
             Message::TurnUndead => (10, nobody, 0),
-            // Nothing but the membership is told this way.
+            // Custom broadcasts are not used: SWIM only spreads membership updates here.
             Message::Broadcast => return Err(DatagramError::Number(0)),
         };
         let (sender, receiver, refutations) = (header.src, header.dst, header.src_incarnation);
@@ -173,20 +173,20 @@ impl Codec<Start> for Layout {
     }
 }
 
-/// What every datagram begins with, after its version.
+/// Fixed-size header that follows the version in every datagram.
 #[derive(Serialize, Deserialize)]
 struct Head {
     sender: Start,
-    /// How often the sender had to say that it lives.
+    /// Number of times the sender has refuted a suspicion (SWIM's incarnation number).
     refutations: u16,
     receiver: Start,
     kind: u8,
-    /// Whom an indirect probe is about, or for.
+    /// Target or origin of an indirect probe.
     about: Start,
     probe: ProbeNumber,
 }
 
-/// What is known of one node.
+/// A membership update about one node.
 #[derive(Serialize, Deserialize)]
 struct Update {
     start: Start,
@@ -194,7 +194,7 @@ struct Update {
     state: u8,
 }
 
-/// Appends a part, or nothing if there is no room for it.
+/// Appends an encoded part to `buffer`. Fails without writing if it does not fit.
 fn put<T: Serialize>(part: &T, length: usize, mut buffer: impl BufMut) -> Result<(), DatagramError> {
     let mut bytes = Vec::with_capacity(length);
     wire::encode_fixed(part, &mut bytes).map_err(DatagramError::Wire)?;
@@ -205,7 +205,7 @@ fn put<T: Serialize>(part: &T, length: usize, mut buffer: impl BufMut) -> Result
     Ok(())
 }
 
-/// Takes a part off the front.
+/// Decodes a part of `LENGTH` bytes from the front of `buffer`.
 fn take<const LENGTH: usize, T: DeserializeOwned>(mut buffer: impl Buf) -> Result<T, DatagramError> {
     let mut bytes = [0; LENGTH];
     buffer.try_copy_to_slice(&mut bytes).map_err(|_| DatagramError::Length)?;
@@ -215,7 +215,7 @@ fn take<const LENGTH: usize, T: DeserializeOwned>(mut buffer: impl Buf) -> Resul
 const HEAD_BYTES: usize = 28;
 const UPDATE_BYTES: usize = 11;
 
-/// What `foca` may write: all but the version.
+/// Maximum number of bytes that `foca` may write: the datagram size minus the version.
 pub(super) const CONTENT_BYTES: usize = MESSAGE_BYTES - size_of_val(&VERSION);
 
 #[cfg(test)]
@@ -266,7 +266,7 @@ mod tests {
         assert!(matches!(refused(&[announce, vec![0, 0]].concat()), DatagramError::Length));
     }
 
-    /// Agents that know only gossip drop it, and this one knows which is which.
+    /// Agents that only know the gossip protocol drop SWIM datagrams, and current agents can distinguish the two.
     #[test]
     fn nobody_takes_it_for_gossip() {
         for updates in [0, 1, 50, 102] {

@@ -1,4 +1,4 @@
-//! What a watch is told, and what it wants done.
+//! Inputs and outputs of the SWIM failure detector.
 
 use std::time::Duration;
 
@@ -6,46 +6,46 @@ use policy::balance::NodeNumber;
 
 use super::datagram::Datagram;
 
-/// What happened; `now` is the node's monotonic clock.
+/// An input to the failure detector. `now` is the node's monotonic clock.
 #[derive(Clone, Debug)]
 pub enum Event<'a> {
-    /// These belong to the cluster; this node may be among them. Of all others nothing is known any longer.
+    /// The current member list, which may include this node. All other nodes are forgotten.
     Members(&'a [NodeNumber]),
     /// Time has passed.
     Tick {
-        /// The time.
+        /// Current time.
         now: Duration,
     },
-    /// A datagram came from the node that it names as its sender.
+    /// A datagram was received. The caller has verified that it came from the sender named in its header.
     Received {
-        /// The time.
+        /// Current time.
         now: Duration,
-        /// The datagram.
+        /// The decoded datagram.
         datagram: Datagram,
     },
 }
 
-/// What is to be done.
+/// An output of the failure detector, for the caller to act on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Send these bytes as a datagram; losing it does no harm, and neither does having no connection.
+    /// Send these bytes as a datagram. It may be lost, or dropped if there is no connection.
     Send {
-        /// To whom.
+        /// Recipient node.
         to: NodeNumber,
-        /// What it gets.
+        /// The encoded datagram.
         bytes: Vec<u8>,
     },
-    /// A node was found dead.
+    /// A node was declared dead.
     Died(NodeNumber),
 }
 
-/// What the nodes have found out about one of them.
+/// Liveness of a node according to SWIM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Somebody reaches it.
+    /// At least one node can reach the node.
     Lives,
-    /// Somebody did not reach it, nor did those that he asked; it has some time to contradict.
+    /// A direct probe and the indirect probes failed. The node has some time to refute the suspicion.
     Suspect,
-    /// It did not contradict.
+    /// The node did not refute the suspicion in time.
     Dead,
 }

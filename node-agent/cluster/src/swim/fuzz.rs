@@ -1,4 +1,4 @@
-//! Hostile datagrams, and what a node does with those that can be read.
+//! Fuzzes the SWIM datagram decoder, and the failure detector with the datagrams that decode.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn datagram(message: Message<Start>) -> Datagram {
     Datagram { header: Header { src: start(2), src_incarnation: 1, dst: start(1), message }, updates }
 }
 
-/// Node 1 hears of nodes 2 and 3, then this, and then nothing more.
+/// Feeds node 1 a valid datagram about nodes 2 and 3, then `hostile`, then only ticks.
 fn hear(hostile: Datagram) {
     let members = [1, 2, 3, 4].map(NodeNumber);
     let mut swim = Swim::new(start(1), Duration::ZERO, 1);
@@ -40,7 +40,7 @@ fn hear(hostile: Datagram) {
             Action::Died(node) => assert!(members.contains(&node)),
         }
     }
-    // The three others, and its own former start: it may have had to come back.
+    // At most the three other nodes plus this node's previous incarnation, in case it had to rejoin.
     assert!(swim.foca.iter_membership_state().len() <= members.len() && swim.alarms.len() < 40);
 }
 

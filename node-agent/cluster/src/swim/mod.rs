@@ -1,21 +1,23 @@
-//! Who lives: nodes watch over each other, each at the same small cost however many there are. A state machine without
-//! clock, socket or chance of its own around `foca`, which speaks SWIM (Das, Gupta and Motivala, 2002).
+//! Failure detection, at a small cost per node that is independent of the cluster size. This is a state machine around
+//! `foca`, which implements SWIM (Das, Gupta and Motivala, 2002). The caller supplies time, datagrams and the random
+//! seed.
 //!
 //! ```text
-//!   ping ──▶ answer                                                it lives
-//!     └──▶ 200 ms ──▶ three others ping it ──▶ answer              it lives, though this node cannot reach it
-//!                          └──▶ a second is over: suspect ──▶ 4 to 20 s ──▶ dead
-//!                                                    └──▶ it hears of that and contradicts: it lives
+//! ping ──▶ ack: alive
+//! no ack in 200 ms ──▶ three other nodes ping it ──▶ ack: alive, though unreachable from this node
+//! no ack in 1 s ──▶ suspect ──▶ it refutes the suspicion: alive
+//! no refutation in 4 to 20 s ──▶ dead
 //! ```
 //!
-//! Once a second each node pings another one, in an order of chance in which everybody has his turn. What came of it
-//! rides with the next datagrams, whatever those are for. Who was taken for dead while he lives is told so by whoever
-//! he speaks to, and comes back at once as a [later start](Start) of himself.
+//! Once a second each node pings another one, in shuffled round-robin order. The results are piggybacked on later
+//! datagrams. A live node that was declared dead is notified by any peer that it contacts, and rejoins immediately with
+//! a [new incarnation](MemberId).
 //!
-//! Whoever hears nobody accuses nobody, and neither does a node that was stopped for a while.
+//! A node that receives no datagrams at all suspects no other node, and neither does a node that was paused for a
+//! while.
 //!
-//! A verdict is news for people and for the policy, and nothing else: no process is ended, frozen or started anew for
-//! it. That is for leases and epochs alone.
+//! Liveness only informs users and the load balancer. No process is killed, frozen or restarted because of it; only
+//! leases and epochs decide that.
 
 mod datagram;
 mod event;
@@ -35,34 +37,34 @@ pub use datagram::{Datagram, DatagramError, VERSION};
 use numbers::{PERIOD, config, suspicion};
 pub use start::Start;
 
-/// One node's part in the watch.
+/// The SWIM failure detector of one node.
 pub struct Swim {
     foca: Foca<Start, Layout, Random, NoCustomBroadcast>,
     random: Random,
-    /// The other members, in order.
+    /// The other members, sorted.
     members: Vec<NodeNumber>,
-    /// What `foca` wants done.
+    /// Datagrams, timers and notifications that `foca` has queued.
     wanted: AccumulatingRuntime<Start>,
     alarms: BTreeMap<(Duration, u64), Alarm>,
     alarms_set: u64,
-    /// Goes as the node's clock does while this node attends to it.
+    /// Virtual time. It follows the node's clock, but skips periods in which the node was paused.
     clock: Duration,
     last_now: Duration,
-    /// By that clock, when somebody spoke to this node last.
+    /// Virtual time at which the last datagram was received.
     last_heard: Duration,
-    /// What has to wait until somebody does so again: the suspicions may be this node's own fault.
+    /// Timers deferred until the next datagram arrives, because this node may itself be the one that is cut off.
     put_off: Vec<Timer<Start>>,
 }
 
 #[derive(Clone, Debug)]
 enum Alarm {
     Foca(Timer<Start>),
-    /// One of those that are not known to live is to be spoken to.
+    /// Time to announce this node to a member that is not known to be alive.
     Knock,
 }
 
 impl Swim {
-    /// A node that knows nobody, with the time that it is.
+    /// Creates a failure detector that knows no members yet.
     #[must_use]
     pub fn new(me: Start, now: Duration, seed: u64) -> Swim {
         let mut random = Random::new(seed);
@@ -79,13 +81,14 @@ impl Swim {
             put_off: Vec::new(),
             random,
         };
-        // At any time of the period: nodes that start together do not all speak together.
+        // Start at a random phase, so that nodes that start together do not all send at once.
         let first = PERIOD.mul_f64(swim.random.unit());
         swim.set(Alarm::Knock, first);
         swim
     }
 
-    /// What is known of another node; nothing as long as nobody has spoken for it, as for an agent of an earlier version.
+    /// Returns the liveness of another node, or `None` if SWIM has no record of it, as for an agent of an older
+    /// version.
     #[must_use]
     pub fn verdict(&self, node: NodeNumber) -> Option<Verdict> {
         Some(match self.known(node)?.state() {
@@ -95,14 +98,14 @@ impl Swim {
         })
     }
 
-    /// When something is due: the caller ticks then.
+    /// Returns the time at which the caller must send the next tick.
     #[must_use]
     pub fn next_due(&self) -> Duration {
         let next = self.alarms.keys().next().map_or(self.clock + PERIOD, |(due, _)| *due);
         self.last_now + next.saturating_sub(self.clock)
     }
 
-    /// The one place where the state changes.
+    /// Handles an event and returns the resulting actions. This is the only method that changes the state.
     pub fn step(&mut self, event: Event<'_>) -> Vec<Action> {
         match event {
             Event::Members(members) => self.belong(members),
@@ -133,8 +136,8 @@ impl Swim {
         self.foca.iter_membership_state().find(|member| member.id().node == node)
     }
 
-    /// Lets the clock go on, and never past what is due: a node that was stopped for a while has heard nobody in that
-    /// time, and must not hold it against them.
+    /// Advances the virtual clock, but never past the next timer: a node that was paused has received nothing in that
+    /// time and must not suspect its peers because of it.
     fn pass(&mut self, now: Duration) {
         let passed = now.saturating_sub(self.last_now);
         self.last_now += passed;
@@ -142,7 +145,7 @@ impl Swim {
         self.clock = (self.clock + passed).min(due.max(self.clock));
     }
 
-    /// Whoever hears nobody at all is cut off himself, and knows nothing of the others.
+    /// Returns whether this node has received nothing for so long that it is probably cut off itself.
     fn is_alone(&self) -> bool {
         self.clock.saturating_sub(self.last_heard) >= ALONE_AFTER
     }
@@ -158,7 +161,7 @@ impl Swim {
         let gone = |member: &&Member<Start>| self.members.binary_search(&member.id().node).is_err();
         let gone: Vec<Member<Start>> = self.foca.iter_membership_state().filter(gone).cloned().collect();
         for member in gone {
-            // Only the dead can be forgotten.
+            // `foca` can only forget members that are down.
             let dead = Member::new(*member.id(), member.incarnation(), State::Down);
             note(self.foca.apply_many(std::iter::once(dead), false, &mut self.wanted));
             note(self.foca.handle_timer(Timer::RemoveDown(*member.id()), &mut self.wanted));
@@ -166,8 +169,8 @@ impl Swim {
         note(self.foca.set_config(config(self.members.len())));
     }
 
-    /// Speaks to somebody who is not known to live: a new node, one that has come back, or the far side of a network
-    /// that was in two.
+    /// Announces this node to a random member that is not known to be alive: a new node, a restarted one, or one on the
+    /// other side of a healed network partition.
     fn knock(&mut self) {
         self.set(Alarm::Knock, PERIOD);
         let living = self.foca.iter_members().map(|member| member.id().node);
@@ -196,12 +199,13 @@ impl Swim {
         let me = *self.foca.identity();
         let named = datagram.updates.iter().map(|update| *update.id()).chain([datagram.header.dst]);
         if let Some(former) = named.filter(|start| start.incarnation != 0).find(|start| start.is_after(me)) {
-            // The clock went back between two starts, and the others still wait for the former one.
+            // The clock went back between two agent starts, and peers still know the earlier start's higher
+            // incarnation.
             note(self.foca.change_identity(former.next(), &mut self.wanted));
         }
         let me = *self.foca.identity();
         if me.is_after(datagram.header.dst) && datagram.header.message != Message::Announce {
-            // It has not heard of this start yet, and would wait in vain for an answer of the former one.
+            // The sender still addresses this node's previous incarnation, which will never reply.
             note(self.foca.announce(datagram.header.src, &mut self.wanted));
         }
         datagram.updates.retain(|update| {
@@ -210,7 +214,7 @@ impl Swim {
         });
         match datagram.encode() {
             Ok(bytes) => note(self.foca.handle_data(&bytes[size_of_val(&VERSION)..], &mut self.wanted)),
-            Err(error) => tracing::debug!("what was read cannot be written: {error}"),
+            Err(error) => tracing::debug!("cannot re-encode a received SWIM datagram: {error}"),
         }
     }
 
@@ -245,14 +249,14 @@ impl fmt::Debug for Swim {
     }
 }
 
-/// What others send may be wrong, and costs them no more than being heard.
+/// Logs a `foca` error at debug level. Peers may send invalid data, so such errors are not fatal.
 fn note(result: Result<(), foca::Error>) {
     if let Err(error) = result {
-        tracing::debug!("watch: {error}");
+        tracing::debug!("SWIM failure detector: {error}");
     }
 }
 
-/// Three answers are missing, and whatever others had to say.
+/// Time without any datagram after which this node considers itself cut off: three missed acks.
 const ALONE_AFTER: Duration = Duration::from_secs(3);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The numbers that the watch is kept with. Two of them grow with the logarithm of the cluster, as news needs longer there.
+//! SWIM parameters. Two of them grow with the logarithm of the cluster size, because updates take longer to spread.
 
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
@@ -7,17 +7,17 @@ use foca::Config;
 
 use super::datagram::CONTENT_BYTES;
 
-/// How often a cluster of so many others doubles from one node on, and a little more.
+/// Returns log2 of the cluster size plus one, for a cluster with `others` other nodes.
 fn doublings(others: usize) -> f64 {
     (f64::from(u32::try_from(others).unwrap_or(u32::MAX)) + 2.0).log2()
 }
 
-/// The time that a suspect has to contradict.
+/// Returns how long a suspected node has to refute the suspicion.
 pub(super) fn suspicion(others: usize) -> Duration {
     Duration::from_secs_f64(doublings(others).ceil()).clamp(SUSPICION.0, SUSPICION.1)
 }
 
-/// The numbers for a cluster of so many others.
+/// Returns the `foca` configuration for a cluster with `others` other nodes.
 pub(super) fn config(others: usize) -> Config {
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most 97")]
     let tellings = (3.0 * doublings(others)).ceil() as u8;
@@ -27,7 +27,7 @@ pub(super) fn config(others: usize) -> Config {
         num_indirect_probes: HELPERS,
         max_transmissions: NonZeroU8::new(tellings).unwrap_or(NonZeroU8::MIN),
         suspect_to_down_after: suspicion(others),
-        // Members alone are kept in mind, and forgotten when they are none any longer.
+        // Dead nodes are remembered until they are removed from the member list.
         remove_down_after: None,
         max_packet_size: PACKET,
         notify_down_members: true,
@@ -40,16 +40,16 @@ pub(super) fn config(others: usize) -> Config {
 /// Time between two pings.
 pub(super) const PERIOD: Duration = Duration::from_secs(1);
 
-/// After this time without an answer others are asked to ping.
+/// Time to wait for an ack before asking other nodes to probe indirectly.
 const ANSWER_MAX: Duration = Duration::from_millis(200);
 
-/// So many others.
-const HELPERS: NonZeroUsize = NonZeroUsize::new(3).expect("it is 3");
+/// Number of nodes asked to probe indirectly.
+const HELPERS: NonZeroUsize = NonZeroUsize::new(3).expect("3 is not zero");
 
-/// The least and the most time that a suspect has to contradict; a second for each doubling of the cluster between them.
+/// Minimum and maximum suspicion timeout. Between them it grows by one second for each doubling of the cluster size.
 const SUSPICION: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(20));
 
-const PACKET: NonZeroUsize = NonZeroUsize::new(CONTENT_BYTES).expect("a datagram has room");
+const PACKET: NonZeroUsize = NonZeroUsize::new(CONTENT_BYTES).expect("datagram payload size is not zero");
 
 #[cfg(test)]
 mod tests {

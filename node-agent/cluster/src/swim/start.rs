@@ -1,28 +1,28 @@
-//! Who is watched: not a node, but one start of its agent, so that a restarted agent takes the place of its former self.
+//! SWIM member identity: one incarnation of a node's agent, so that a restarted agent replaces its predecessor.
 
 use foca::Identity;
 use policy::balance::NodeNumber;
 use serde::{Deserialize, Serialize};
 
-/// One start of a node's agent.
+/// Identity of one incarnation of a node's agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
     /// The node's number.
     pub node: NodeNumber,
-    /// Counts the starts of its agent, and the times that it came back after others took it for dead; 0 where it is not
-    /// known.
+    /// Increases each time the agent starts, or rejoins after being declared dead; 0 if unknown.
     pub incarnation: u32,
 }
 
 impl Start {
-    /// Whether it is a later start of the same node. Numbers go round, so that nobody can use them up.
+    /// Returns whether `self` is a later incarnation of the same node. The comparison wraps, so a peer cannot exhaust
+    /// the numbers.
     #[must_use]
     pub fn is_after(self, other: Start) -> bool {
         let ahead = self.incarnation.wrapping_sub(other.incarnation);
         self.node == other.node && (1..1 << 31).contains(&ahead)
     }
 
-    /// The one after this.
+    /// Returns the next incarnation of the same node.
     #[must_use]
     pub fn next(self) -> Start {
         Start { incarnation: self.incarnation.wrapping_add(1).max(1), ..self }
@@ -32,8 +32,9 @@ impl Start {
 impl Identity for Start {
     type Addr = NodeNumber;
 
-    /// Death cannot be contradicted, so whoever was taken for dead comes back as somebody else. The others take at least
-    /// four seconds for such a verdict: an incarnation that is a time in seconds stays behind that of the next start.
+    /// Returns the identity with which to rejoin after being declared dead, which cannot be refuted. Declaring a node
+    /// dead takes at least four seconds, so an incarnation that began as a timestamp in seconds stays below that of the
+    /// agent's next start.
     fn renew(&self) -> Option<Start> {
         Some(self.next())
     }

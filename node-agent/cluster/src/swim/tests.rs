@@ -1,4 +1,4 @@
-//! Many nodes that watch over each other, on a network that loses.
+//! Tests of the SWIM failure detector with many nodes on a simulated lossy network.
 
 mod net;
 
@@ -9,18 +9,18 @@ use net::Net;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A cluster whose nodes know each other.
+/// Returns a cluster in which every node sees every other node as alive.
 fn settled(nodes: usize, lost: f64, seed: u64) -> Net {
     let mut net = Net::new(nodes, lost, seed);
     let took = net.run_until(|net| (0..nodes).all(|node| net.all_say(node, Verdict::Lives)));
-    println!("{nodes} nodes know each other after {took:.1?}");
+    println!("{nodes} nodes discovered each other after {took:.1?}");
     assert!(took < 20 * SECOND, "{took:?}");
     net.deaths.clear();
     net
 }
 
-/// The periods of the nodes are not in step: somebody pings a dead node after one of them in the mean, and gives up on it
-/// at the end of his own.
+/// The nodes' probe periods are not synchronized: on average some node pings a dead node after one period, and suspects
+/// it at the end of its own period.
 #[test]
 fn a_death_is_found_in_time() {
     for (nodes, runs, suspicion_s) in [(4, 40, 4.0), (16, 40, 5.0), (128, 20, 8.0)] {
@@ -34,14 +34,15 @@ fn a_death_is_found_in_time() {
             let first = net.run_until(told).as_secs_f64();
             let second = first + net.run_until(|net| !net.deaths.is_empty()).as_secs_f64();
             let last = second + net.run_until(|net| net.all_say(dead, Verdict::Dead)).as_secs_f64();
-            assert!(net.deaths.drain(..).all(|(died, ..)| died == dead), "nobody else has died");
+            assert!(net.deaths.drain(..).all(|(died, ..)| died == dead), "a live node was declared dead");
             (suspected, found, known) = (suspected + first, found + second, known + last);
             net.start(dead, 2000 + u32::try_from(run).unwrap());
             net.run_until(|net| net.all_say(dead, Verdict::Lives));
         }
         let [suspected, found, known] = [suspected, found, known].map(|sum| sum / runs as f64);
         println!(
-            "{nodes} nodes: suspected after {suspected:.2} s, found dead after {found:.2}, by all after {known:.2}"
+            "{nodes} nodes: suspected after {suspected:.2} s, declared dead after {found:.2} s, known \
+             to all after {known:.2} s"
         );
         assert!((1.3..2.4).contains(&suspected), "{suspected}");
         assert!((found - suspected - suspicion_s).abs() < 0.1, "{found}");
@@ -61,7 +62,7 @@ fn nobody_dies_of_lost_datagrams() {
 fn a_node_tells_as_much_among_many_as_among_few() {
     let bytes = [8, 128].map(|nodes| {
         let mut net = settled(nodes, 0.0, 1);
-        // What was news at the start is told by then.
+        // Wait until the initial membership updates have finished spreading.
         net.run(60 * SECOND);
         net.bytes = 0;
         net.run(20 * SECOND);
@@ -71,7 +72,7 @@ fn a_node_tells_as_much_among_many_as_among_few() {
     assert!(bytes.iter().all(|bytes| (60..70).contains(bytes)), "{bytes:?}");
 }
 
-/// The third one pings for them.
+/// A third node probes indirectly on their behalf.
 #[test]
 fn two_that_cannot_reach_each_other_live() {
     for nodes in [3, 16] {
@@ -103,7 +104,7 @@ fn a_suspect_contradicts_and_a_dead_one_comes_back() {
     }
 }
 
-/// As when the switch between them is started anew.
+/// Simulates a restart of the network switch that connects all nodes.
 #[test]
 fn all_who_were_alone_go_on_together() {
     let mut net = settled(16, 0.0, 1);
@@ -111,7 +112,7 @@ fn all_who_were_alone_go_on_together() {
     net.run(600 * SECOND);
     net.lost = 0.0;
     let took = net.run_until(|net| (0..16).all(|of| net.all_say(of, Verdict::Lives)));
-    println!("all alive {took:.1?} later");
+    println!("all nodes alive again after {took:.1?}");
     assert!(took < 10 * SECOND && net.deaths.is_empty(), "{took:?} {:?}", net.deaths);
 }
 
@@ -123,10 +124,10 @@ fn two_halves_find_together_again() {
     assert!((0..8).all(|by| (0..8).all(|of| by == of || net.verdict(by, of) == Some(Verdict::Lives))));
     net.cut.clear();
     let took = net.run_until(|net| (0..16).all(|of| net.all_say(of, Verdict::Lives)));
-    println!("together again after {took:.1?}");
+    println!("partition healed after {took:.1?}");
 }
 
-/// Also when its clock went back, so that its incarnation is lower.
+/// This also works if the node's clock went back, so that its new incarnation is lower.
 #[test]
 fn a_restarted_agent_takes_the_place_of_its_former_self() {
     for incarnation in [1100, 900] {
@@ -141,7 +142,7 @@ fn a_restarted_agent_takes_the_place_of_its_former_self() {
     }
 }
 
-/// It hears nobody while it is stopped, and knows that this says nothing of them.
+/// A paused node receives nothing, and must not conclude from that that its peers are dead.
 #[test]
 fn a_node_that_was_stopped_accuses_nobody() {
     let mut net = settled(4, 0.0, 1);
@@ -150,7 +151,7 @@ fn a_node_that_was_stopped_accuses_nobody() {
     for _ in 0..3 {
         stopped.step(Event::Tick { now });
         assert!((1..4).all(|of| stopped.verdict(NodeNumber(of)) != Some(Verdict::Dead)));
-        assert!(stopped.next_due() > now, "it waits for answers first");
+        assert!(stopped.next_due() > now, "the node must wait for acks after the pause");
     }
 }
 

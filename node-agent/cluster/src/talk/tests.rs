@@ -1,4 +1,4 @@
-//! A node that is no server follows one that is.
+//! Tests of a non-server node that subscribes to the log of a Raft server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use super::*;
 use crate::handle::Ends;
 use crate::rows::Conf;
 
-/// The stream of a node that follows a server.
+/// The client side of a subscription to a Raft server's log.
 struct Follower {
     from_server: FrameReceiver,
     _to_server: FrameSender,
@@ -22,7 +22,8 @@ struct Follower {
 }
 
 impl Follower {
-    /// What the server's driver is asked, and what it knows, is up to the test.
+    /// Starts a server and subscribes to it. Also returns the driver's input queue and the state sender, which the test
+    /// controls.
     async fn start() -> (Follower, mpsc::Receiver<Input>, watch::Sender<Arc<State>>) {
         let authority = Authority::create("lab", SystemTime::now()).unwrap();
         let anywhere: SocketAddr = ([127, 0, 0, 1], 0).into();
@@ -44,7 +45,7 @@ impl Follower {
         (Follower { from_server, _to_server: sender, _connections, _endpoints }, asked, told)
     }
 
-    /// The index of the next whole state that it is told; nothing if the server has no more to say.
+    /// Returns the index of the next full state received, or `None` if the server closes the stream.
     async fn next_state(&mut self) -> Option<u64> {
         let told = async {
             let Some((Talk::State(index), _)) = self.from_server.recv::<Talk>().await.unwrap() else {
@@ -53,21 +54,21 @@ impl Follower {
             receive_pieces(&mut self.from_server).await.unwrap();
             Some(index)
         };
-        timeout(LIMIT, told).await.expect("the node waits for ever")
+        timeout(LIMIT, told).await.expect("timed out waiting for the server")
     }
 }
 
-/// Its agent lives, and so does the connection. A node that stayed would hear of no job any more.
+/// The server's agent and the connection are still up, so a subscriber that stayed would never see another job.
 #[tokio::test]
 async fn nobody_follows_a_server_that_hears_nothing() {
     let (mut follower, mut asked, _told) = Follower::start().await;
     assert_eq!(follower.next_state().await, Some(0));
-    // As while the log cannot be written.
+    // Drop all status requests, as the driver does while the log is not writable.
     tokio::spawn(async move { while asked.recv().await.is_some() {} });
     assert_eq!(follower.next_state().await, None);
 }
 
-/// No entry tells of it.
+/// Installing a snapshot produces no committed entry that could be forwarded.
 #[tokio::test]
 async fn what_a_server_learns_by_a_snapshot_gets_to_those_who_follow_it() {
     let (mut follower, mut asked, told) = Follower::start().await;
@@ -76,7 +77,7 @@ async fn what_a_server_learns_by_a_snapshot_gets_to_those_who_follow_it() {
     state.skip_to(7);
     told.send_replace(Arc::new(state));
     let asked = timeout(LIMIT, asked.recv()).await;
-    let Ok(Some(Input::Status(reply))) = asked else { panic!("nobody asks the driver") };
+    let Ok(Some(Input::Status(reply))) = asked else { panic!("the driver received no status request") };
     reply.send(heard_from_leader()).unwrap();
     assert_eq!(follower.next_state().await, Some(7));
 }

@@ -1,4 +1,4 @@
-//! Discards a file of output, possibly while the job's parent writes to it.
+//! Discards an output file, possibly while the job's parent is writing to it.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,7 +20,7 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
-    /// Lists the files in the record `dir`, those of each stream in order.
+    /// Lists the output files in the record directory `dir`, each stream's in order.
     pub(crate) fn all(dir: &Path) -> Vec<Segment> {
         let of_stream = |stream: Stream| {
             numbers(dir, stream).into_iter().filter_map(move |number| {
@@ -31,7 +31,7 @@ impl Segment {
         Stream::ALL.into_iter().flat_map(of_stream).collect()
     }
 
-    /// Discards what the file holds now. Returns the disk space that this frees.
+    /// Discards the file's current content. Returns the disk space freed.
     pub(crate) fn discard(&self) -> io::Result<u64> {
         let path = self.stream.file(&self.dir, self.number);
         let file = File::options().write(true).open(&path)?;
@@ -53,7 +53,7 @@ impl Segment {
 
     fn set_first_kept(&self, offset: u64) -> io::Result<()> {
         let new = self.stream.file(&self.dir, "new");
-        // An agent that was killed may have left it.
+        // A killed agent may have left this temporary link behind.
         let _ = fs::remove_file(&new);
         symlink(offset.to_string(), &new)?;
         fs::rename(new, self.stream.file(&self.dir, FIRST_KEPT))

@@ -1,4 +1,4 @@
-//! How a program begins: what it is stands in the record before its first instruction.
+//! Starts a job's program. Its identity is recorded before it executes its first instruction.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,18 +19,18 @@ use crate::output::Stream;
 use crate::program;
 use crate::record::{Lock, Record, Started};
 
-/// A program that has begun.
+/// A program that has been started.
 pub(super) struct Program {
     pub(super) started: Started,
     pub(super) outputs: [(Receiver, Stream); 2],
-    /// When its time limit is over.
+    /// Deadline from the time limit, if there is one.
     pub(super) ends_at: Option<Instant>,
 }
 
-/// Starts the process that becomes the program; what it is stands in the record before its first instruction.
+/// Spawns the process that executes the program, and records its identity before the program's first instruction.
 ///
 /// # Errors
-/// When there is no process for it now. Nothing has begun then, and the agent tries it again.
+/// Fails if the process cannot be created. Nothing has started then, and the agent retries.
 pub(super) async fn start(
     record: &Record,
     lock: &Lock,
@@ -42,11 +42,11 @@ pub(super) async fn start(
     command.arg(PROGRAM_VERB).arg(record.dir()).env_clear().current_dir("/");
     command.stdin(Stdio::from(theirs)).stdout(Stdio::null());
     let mut child = command.spawn()?;
-    // Its copy of the program's end of the socket must go.
+    // Close the parent's copy of the child's end of the socket.
     drop(command);
     let begun = begin(record, lock, launch, (parent, child.id()), ours).await;
     if begun.is_err() {
-        // It ends by itself, unless it was never told to go or its time is over.
+        // The child normally exits by itself, but not if it never got the go message or hit its time limit.
         let _ = child.kill().and_then(|()| child.wait());
     }
     Ok(begun)
@@ -60,39 +60,40 @@ async fn begin(
     socket: OwnedFd,
 ) -> Result<Program, End> {
     let gone = || io::Error::from(io::ErrorKind::NotFound);
-    let process = proc::process(pid).ok_or_else(gone).map_err(failed("the program's process is gone"))?;
+    let process = proc::process(pid).ok_or_else(gone).map_err(failed("the program's process has disappeared"))?;
     let (subreaper, owner) = (Some((parent.pid, parent.start_ticks)), Some(launch.owner.uid));
     let started = Started { subreaper, owner, ..Started::of(&process) };
-    let (out, out_end) = pipe(&launch.owner).map_err(failed("cannot make a pipe for its output"))?;
-    let (err, err_end) = pipe(&launch.owner).map_err(failed("cannot make a pipe for its output"))?;
-    record.write_started(lock, &started).map_err(failed("cannot write down what is started"))?;
+    let (out, out_end) = pipe(&launch.owner).map_err(failed("cannot create a pipe for the job's output"))?;
+    let (err, err_end) = pipe(&launch.owner).map_err(failed("cannot create a pipe for the job's output"))?;
+    record.write_started(lock, &started).map_err(failed("cannot record the started process"))?;
     let say = |word: &[u8], fd: Option<&OwnedFd>| {
         fds::send(socket.as_fd(), word, fd.map(AsFd::as_fd)).map_err(io::Error::from)
     };
     say(program::OUT, Some(&out_end))
         .and_then(|()| say(program::ERR, Some(&err_end)))
         .and_then(|()| say(program::GO, None))
-        .map_err(failed("cannot tell the program's process to go"))?;
+        .map_err(failed("cannot send the start message to the program's process"))?;
     drop((out_end, err_end));
-    // It may never begin: the file that it is to read can be a pipe that nobody opens.
+    // The time limit already applies, because the program may never start: its input can be a FIFO that no process
+    // opens.
     let ends_at =
         launch.time_limit_ms.and_then(|limit| Instant::now().checked_add(Duration::from_millis(limit)));
     let answer = match ends_at {
         Some(ends_at) => timeout_at(ends_at, hear(socket)).await.map_err(|_| End::TimeLimit)?,
         None => hear(socket).await,
     };
-    match answer.map_err(failed("cannot hear the program's process"))? {
+    match answer.map_err(failed("cannot read the start result from the program's process"))? {
         None => Ok(Program { started, outputs: [(out, Stream::Out), (err, Stream::Err)], ends_at }),
         Some(end) => Err(end),
     }
 }
 
-/// The end of an attempt whose program could not begin.
+/// Returns a function that turns an error into the result of an attempt that could not start.
 fn failed(what: &'static str) -> impl FnOnce(io::Error) -> End {
     move |error| not_started(&Failure::new(ExitCode::NotStarted, what, error))
 }
 
-/// What goes wrong before the program begins; nothing when it has begun.
+/// Waits for the child's report. Returns its failure, or `None` if the program was executed.
 async fn hear(socket: OwnedFd) -> io::Result<Option<End>> {
     let socket = readiness::readable(socket)?;
     drop(socket.readable().await?);

@@ -1,4 +1,4 @@
-//! Reaps the process tree of an attempt, and ends it when the attempt must end.
+//! Reaps the process tree of an attempt, and terminates it when the attempt must end.
 
 use std::time::Duration;
 
@@ -19,15 +19,15 @@ pub(super) struct Supervisor {
     started: Started,
     record: Record,
     program_end: oneshot::Receiver<End>,
-    /// Finishes when the parent has no child left.
+    /// The reaper task, which finishes when the parent has no children left.
     reaper: JoinHandle<()>,
 }
 
-/// Why the whole tree must end.
+/// The reason why the whole process tree must be terminated.
 enum Stop {
-    /// The parent has found the reason itself.
+    /// The parent detected the reason itself: the time limit or a lost descendant.
     For(End),
-    /// The agent ends the tree, but may die before it is done.
+    /// The agent is terminating the tree, but may die before it finishes.
     Unwanted,
 }
 
@@ -39,7 +39,8 @@ impl Supervisor {
         Supervisor { started, record, program_end, reaper }
     }
 
-    /// Returns how the attempt ended. Unless the program ended by itself, nothing is left of its tree by then.
+    /// Waits for the attempt to end and returns its result. Unless the program exited by itself, its whole tree is gone
+    /// by then.
     pub(super) async fn wait_for_program(
         &mut self,
         ends_at: Option<Instant>,
@@ -77,7 +78,7 @@ impl Supervisor {
             Some(exit) => exit,
             None => (&mut self.program_end).await,
         };
-        exit.unwrap_or_else(|_| End::Lost { reason: "its parent could not wait for it".into() })
+        exit.unwrap_or_else(|_| End::Lost { reason: "the job's parent could not wait for the program".into() })
     }
 
     /// Returns whether any descendant still exists.
@@ -113,7 +114,7 @@ async fn reap(program: u32, program_end: oneshot::Sender<End>, mut exits: unix::
                     // The receiver lives as long as the parent.
                     let _ = sender.send(end_of(status));
                 }
-                // A job that makes orphans without a pause must not keep the parent from its other work.
+                // Yield, so that a job that constantly creates orphans cannot starve the parent's other work.
                 tokio::task::coop::consume_budget().await;
             }
             Ok(None) => {
@@ -129,7 +130,7 @@ fn end_of(status: WaitStatus) -> End {
     match (status.exit_status(), status.terminating_signal()) {
         (Some(code), _) => End::Exit(u8::try_from(code & 0xff).unwrap_or(u8::MAX)),
         (None, Some(signal)) => End::Signal(signal),
-        (None, None) => End::Lost { reason: format!("it ended with the unknown wait status {status:?}") },
+        (None, None) => End::Lost { reason: format!("the program ended with the unknown wait status {status:?}") },
     }
 }
 

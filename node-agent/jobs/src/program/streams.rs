@@ -1,4 +1,4 @@
-//! Sets up the standard streams of a job's program, with the rights of its owner.
+//! Sets up the standard streams of a job's program, with the permissions of its owner.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -14,11 +14,11 @@ use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 
 use crate::launch::Launch;
 
-/// Replaces descriptors 0 to 2. `out` and `err` are the pipes for the output that goes to no file.
+/// Replaces descriptors 0 to 2. `out` and `err` are the pipes for output that is not redirected to a file.
 pub(super) fn redirect(launch: &Launch, out: &OwnedFd, err: &OwnedFd) -> Result<(), Failure> {
     let setting = &launch.setting;
     let failed = |error: rustix::io::Errno| {
-        Failure::new(ExitCode::NotStarted, "cannot set its standard streams", io::Error::from(error))
+        Failure::new(ExitCode::NotStarted, "cannot set up the job's standard streams", io::Error::from(error))
     };
     // As in a shell, `/dev/stdout` and `/dev/stderr` name the streams as they are set up so far.
     dup2_stdout(out).and_then(|()| dup2_stderr(err)).map_err(failed)?;
@@ -31,7 +31,7 @@ pub(super) fn redirect(launch: &Launch, out: &OwnedFd, err: &OwnedFd) -> Result<
     let stdout = stdout.map(|path| open_output(path, launch, &input)).transpose()?;
     stdout.iter().try_for_each(dup2_stdout).map_err(failed)?;
     let Some(path) = stderr else { return Ok(()) };
-    // Two opens of one file would have an offset each, and overwrite each other.
+    // Share the descriptor: two opens of one file would have separate offsets and overwrite each other.
     let stderr = match stdout.filter(|stdout| leads_to(path, stdout)) {
         Some(stdout) => stdout,
         None => open_output(path, launch, &input)?,
@@ -50,7 +50,7 @@ fn open_output(path: &Path, launch: &Launch, input: &File) -> Result<File, Failu
     let continues = launch.attempt > 0 && fs::metadata(path).is_ok_and(is_of_this_job);
     let open = || -> io::Result<File> {
         let mut file = File::options().write(true).create(true).truncate(!continues).open(path)?;
-        // Not `O_APPEND`, with which a program could not seek back to rewrite a header.
+        // Avoid `O_APPEND`, which would keep a program from seeking back to rewrite a header.
         if continues {
             file.seek(SeekFrom::End(0))?;
         }

@@ -1,35 +1,35 @@
-//! The process that has become the program of an attempt.
+//! Identifies the process that runs the program of an attempt.
 
 use machine::mark::Mark;
 use machine::proc;
 use serde::{Deserialize, Serialize};
 
-/// The process that became the program.
+/// The identity of the process that runs the program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Started {
-    /// Its pid.
+    /// Process ID.
     pub pid: u32,
-    /// Tells it from a later process of the same pid.
+    /// Start time, which distinguishes the process from a later one with the same PID.
     pub start_ticks: u64,
-    /// Tells it from a process of another boot.
+    /// Boot ID, which distinguishes the process from one of another boot.
     pub boot_id: String,
     /// PID and start time of the job's parent, which adopts the program's orphans. Releases up to 162d9ef omit it.
     #[serde(default)]
     pub subreaper: Option<(u32, u64)>,
-    /// The job's user. Releases up to 162d9ef omit it.
+    /// User ID of the job's owner. Releases up to 162d9ef omit it.
     #[serde(default)]
     pub owner: Option<u32>,
 }
 
 impl Started {
-    /// The process of this pid.
+    /// Captures the identity of a process.
     #[must_use]
     pub fn of(process: &proc::Process) -> Started {
         let proc::Process { pid, start_ticks, .. } = *process;
         Started { pid, start_ticks, boot_id: proc::boot_id(), subreaper: None, owner: None }
     }
 
-    /// The process, if it still lives.
+    /// Returns the process if it is still alive.
     #[must_use]
     pub fn process(&self) -> Option<proc::Process> {
         let process = proc::process(self.pid).filter(|process| !process.zombie)?;

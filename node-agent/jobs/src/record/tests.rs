@@ -32,7 +32,7 @@ fn a_record_tells_what_was_and_what_is() {
     assert!(own.process().is_some());
     assert!(Started { start_ticks: 1, ..own.clone() }.process().is_none());
     drop(lock);
-    let Look::Alone(Some(started), lock) = record.look().unwrap() else { panic!("it has no parent") };
+    let Look::Alone(Some(started), lock) = record.look().unwrap() else { panic!("expected a record without a parent") };
     assert_eq!(started, own);
     let status = Status::plain(End::Exit(3));
     record.write_status(&lock, &status).unwrap();

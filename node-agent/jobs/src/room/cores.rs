@@ -1,7 +1,7 @@
-//! The queue's account of cores: each running task is charged, whole, to one node.
+//! Core accounting for the queue: all cores of a running task are charged to one node.
 //!
-//! The account is rebuilt from the running tasks for every decision. It says that a placement exists, not where the balancer
-//! has put the processes.
+//! The accounting is rebuilt from the running tasks for every decision. It shows that a valid placement exists, not
+//! where the balancer has put the processes.
 
 use std::cmp::Reverse;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -16,12 +16,12 @@ use super::Room;
 pub struct Program(u64);
 
 impl Program {
-    /// Returns the program of a job.
+    /// Computes the program key of a job.
     #[must_use]
     pub fn of(spec: &Spec) -> Program {
         let (ProgramSpec::Command(words) | ProgramSpec::Lines(words)) = &spec.program;
         let mut hasher = DefaultHasher::new();
-        // A batch can be long, and this runs for each of its tasks.
+        // Hash only a prefix, because a batch can be long and this runs for each of its tasks.
         (words.len(), &words[..words.len().min(WORDS_HASHED)], &spec.setting.dir).hash(&mut hasher);
         Program(hasher.finish())
     }
@@ -32,7 +32,7 @@ impl Room {
         !self.immobile.is_empty() && self.immobile.contains(&Program::of(spec))
     }
 
-    /// Refuses a task that would add to more immobile work than this node has cores.
+    /// Refuses a task if tasks that cannot migrate already use up this node's cores.
     pub(super) fn check_immobile(&self, spec: &Spec) -> Result<(), String> {
         let (name, advice) = (&self.name, "submit with --home any to use the other nodes");
         match self.holds(spec) {
@@ -49,7 +49,8 @@ impl Room {
     }
 }
 
-/// Checks that one node has the cores for a task, and that the cluster has them after all deficits.
+/// Checks that one node has enough cores for a task, and that the cluster still has them after subtracting
+/// overcommitted cores.
 pub(super) fn check(spec: &Spec, rooms: &[Room]) -> Result<(), String> {
     let needed = i64::from(spec.cpus);
     let allowed = || rooms.iter().filter(|room| room.takes(spec));
@@ -69,16 +70,16 @@ pub(super) fn check(spec: &Spec, rooms: &[Room]) -> Result<(), String> {
     Ok(())
 }
 
-/// Charges the running tasks, each given with its home, to rooms that are still empty.
+/// Charges the running tasks, each given with its home, to nodes that have no charges yet.
 pub fn charge_running(mut running: Vec<(NodeId, &Spec)>, rooms: &mut [Room]) {
-    // The tasks with the least choice go first, and the large ones before the small.
+    // Charge the tasks with the fewest possible nodes first, and large ones before small ones.
     running.sort_by_cached_key(|(home, spec)| {
         let is_immobile = rooms.iter().any(|room| room.id == *home && room.holds(spec));
         (!is_immobile, rooms.iter().filter(|room| room.could_run(spec)).count(), Reverse(spec.cpus))
     });
     let charged: Vec<_> = running.iter().map(|(home, spec)| (charge(*home, spec, rooms), *spec)).collect();
-    // This packing can fail although another one exists. Free cores are then unreliable on the nodes that the task without
-    // a place could use, and on those that the tasks charged to these nodes could use.
+    // This greedy packing can fail although a valid one exists. Free cores are then unreliable on the nodes that the
+    // unplaced task could use, and transitively on the nodes that tasks charged to those could use.
     let mut is_unreliable = vec![false; rooms.len()];
     loop {
         let known = is_unreliable.clone();
@@ -98,11 +99,11 @@ pub fn charge_running(mut running: Vec<(NodeId, &Spec)>, rooms: &mut [Room]) {
 
 /// Where the cores of a task were charged.
 pub(super) enum Charge {
-    /// To the room with this index, which had them.
+    /// Charged to the node with this index, which had enough free cores.
     At(usize),
-    /// To its home, because no room had them.
+    /// Charged to the task's home, because no node had enough free cores.
     Overflow,
-    /// It needs none, or has no choice.
+    /// The task needs no cores or has no choice of node.
     Fixed,
 }
 

@@ -88,7 +88,7 @@ fn a_home_that_does_not_answer_is_waited_for() {
     assert!(take(&spec(1, 0, at("n1")), &mut rooms).unwrap_err().contains("n1 does not answer"));
     assert!(take(&spec(1, 200, at("n2")), &mut rooms).unwrap_err().contains("free at n2"));
     charge_running(vec![(NodeId([1; 32]), &spec(2, 0, at("n1")))], &mut rooms);
-    assert_eq!(rooms[1].cores_free, 2, "what it runs takes nothing from the others");
+    assert_eq!(rooms[1].cores_free, 2, "tasks on an unreachable node use no cores of other nodes");
     rooms[1].is_drained = true;
     assert!(take(&spec(1, 0, at("n2")), &mut rooms).unwrap_err().contains("n2 is drained"));
     assert!(take(&spec(1, 0, Home::Any), &mut rooms).is_err());
@@ -98,7 +98,7 @@ fn a_home_that_does_not_answer_is_waited_for() {
 fn a_node_whose_disk_fails_is_no_home() {
     let mut rooms = [Room { disk_fails: true, ..room(1, 8, 100) }, room(2, 2, 100)];
     for _ in 0..3 {
-        assert_eq!(take(&spec(1, 0, Home::Any), &mut rooms), Ok(NodeId([2; 32])), "its cores count");
+        assert_eq!(take(&spec(1, 0, Home::Any), &mut rooms), Ok(NodeId([2; 32])), "the cores of the node with the failing disk still count");
     }
     let why = |spec, rooms: &[Room]| find(&spec, rooms).unwrap_err();
     assert!(why(spec(1, 0, at("n1")), &rooms).contains("disk of its home n1"));
@@ -114,7 +114,7 @@ fn a_node_that_lets_nobody_in_takes_only_what_is_to_be_there() {
     }
     assert!(take(&spec(1, 0, Home::Any), &mut rooms).unwrap_err().contains("0 of 2 cores"));
     assert_eq!(take(&spec(1, 0, at("n1")), &mut rooms), Ok(NodeId([1; 32])));
-    // What had begun there before takes its own cores and nobody else's.
+    // Tasks that started there earlier use that node's cores and no other's.
     let mut rooms = [Room { is_closed: true, ..room(1, 8, 100) }, room(2, 2, 100)];
     charge_running(vec![(NodeId([1; 32]), &spec(4, 0, Home::Any))], &mut rooms);
     assert_eq!(rooms.map(|room| room.cores_free), [4, 2]);
@@ -132,7 +132,7 @@ fn needs_that_no_node_meets_are_named_node_by_node() {
     let home = obstacles(&spec(1, 50, at("n2")), &rooms);
     assert!(matches!(home.as_slice(), [one] if one.contains("n2, its home")), "{home:?}");
     let unknown = [rooms[0].clone(), Room::new(NodeId([2; 32]), "n2", false, None)];
-    assert!(obstacles(&spec(64, 0, Home::Any), &unknown).is_empty(), "it may come back");
+    assert!(obstacles(&spec(64, 0, Home::Any), &unknown).is_empty(), "a node with unknown resources may come back");
 }
 
 #[test]
@@ -181,7 +181,8 @@ fn can_be_placed(tasks: &[&Spec], rooms: &mut [Room]) -> bool {
     })
 }
 
-/// Submits a task (cores, memory, home, excluded nodes as bits), after ending a running one if the index names one.
+/// A test step that submits a task (cores, memory, home, bitmask of excluded nodes), after ending the running task with
+/// the given index, if there is one.
 type Step = (u32, u64, u8, u8, usize);
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -215,7 +216,7 @@ proptest! {
                 Err(why) => {
                     let is_home = |room: &Room| task.may_have_as_home(&room.name);
                     let fits = |room: &Room| is_home(room) && lacks(&task, room).is_empty();
-                    prop_assert!(!running.is_empty() || !empty.iter().any(fits), "an idle cluster refuses: {why}");
+                    prop_assert!(!running.is_empty() || !empty.iter().any(fits), "an idle cluster refused a task that fits: {why}");
                     continue;
                 }
             }

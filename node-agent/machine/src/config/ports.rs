@@ -1,9 +1,9 @@
-//! UDP ports that a node may use.
+//! The UDP port range that a node may use.
 
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-/// The UDP ports of a node's wardens.
+/// The UDP port range of a node's wardens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ports(pub RangeInclusive<u16>);
 
@@ -15,7 +15,7 @@ impl FromStr for Ports {
             let range = first.parse::<u16>().ok()?..=last.parse::<u16>().ok()?;
             (!range.is_empty() && *range.start() > 0).then_some(Ports(range))
         });
-        parsed.ok_or_else(|| format!("`{text}` is no range of ports such as 7750-8749"))
+        parsed.ok_or_else(|| format!("`{text}` is not a port range such as 7750-8749"))
     }
 }
 

@@ -23,7 +23,7 @@ fn a_node_is_found_by_its_host_name() {
         assert_eq!(host_as_node(host), "bravo");
     }
     assert_eq!(host_as_node("web_1"), "web-1");
-    // Nothing is cut off that would tell two machines apart.
+    // Long names are not truncated, because two machines could then get the same name.
     assert!(node_name(&host_as_node(&"a".repeat(64))).is_err());
 }
 

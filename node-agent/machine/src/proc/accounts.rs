@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use migration::sys::accounts::login_groups;
 
-/// The user's name, or the number if it has none here.
+/// Returns the user's name, or the uid as text if the user has no name on this machine.
 #[must_use]
 pub fn user_name(uid: u32) -> String {
-    // It is asked for each process and each job.
+    // Cache the names, because this is called for every process and job.
     static KNOWN: Mutex<Option<(Instant, HashMap<u32, String>)>> = Mutex::new(None);
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
     let fresh = known.take().filter(|(read_at, _)| read_at.elapsed() < PASSWD_KEPT);
@@ -19,7 +19,7 @@ pub fn user_name(uid: u32) -> String {
     names.get(&uid).cloned().unwrap_or_else(|| uid.to_string())
 }
 
-/// All users of `/etc/passwd`.
+/// Returns the names of all users in `/etc/passwd`, by uid.
 #[must_use]
 pub fn user_names() -> HashMap<u32, String> {
     let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
@@ -28,39 +28,39 @@ pub fn user_names() -> HashMap<u32, String> {
         let name = fields.next()?;
         Some((fields.nth(1)?.parse().ok()?, name.to_owned()))
     });
-    // The first of several names counts.
+    // If a uid has several names, the first one wins.
     users.collect::<Vec<_>>().into_iter().rev().collect()
 }
 
-/// The user of this name, if there is one here.
+/// Returns the uid of the local user with this name, if there is one.
 #[must_use]
 pub fn user_id(name: &str) -> Option<u32> {
     account(|fields| fields[0] == name && !name.is_empty())?.get(2)?.parse().ok()
 }
 
-/// The user's home directory, if it has one here.
+/// Returns the user's home directory, if the user exists on this machine.
 #[must_use]
 pub fn home_directory(uid: u32) -> Option<PathBuf> {
     let user = account(|fields| fields.get(2).is_some_and(|id| id.parse() == Ok(uid)))?;
     user.get(5).map(PathBuf::from)
 }
 
-/// The first line of this machine's list of users that is the one, by its fields.
+/// Returns the fields of the first `/etc/passwd` entry that matches.
 fn account(is_it: impl Fn(&[&str]) -> bool) -> Option<Vec<String>> {
     let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let mut users = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>());
     users.find(|fields| is_it(fields)).map(|fields| fields.into_iter().map(str::to_owned).collect())
 }
 
-/// Whether a user is in a group of this machine, as its first one or as one of its members.
+/// Returns whether a user belongs to a local group, as the primary or a supplementary group.
 #[must_use]
 pub fn is_in_group(uid: u32, group: &str) -> bool {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     is_member(uid, group, &read("/etc/passwd"), &read("/etc/group"))
 }
 
-/// Those of the groups that a user may have on this machine: one that it knows is for its members alone, since some of
-/// them, such as `disk`, are as good as root.
+/// Filters `gids` to the groups that a user may have on this machine. A locally known group is allowed only to its
+/// members, because some groups, such as `disk`, are equivalent to root.
 #[must_use]
 pub fn groups_here(uid: u32, gids: &[u32]) -> Vec<u32> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
@@ -107,7 +107,7 @@ fn is_member(uid: u32, group: &str, passwd: &str, groups: &str) -> bool {
     users.into_iter().any(|user| user[3] == group[2] || group[3].split(',').any(|member| member == user[0]))
 }
 
-/// After this time a user that was added has a name here, too.
+/// Lifetime of the user name cache. A newly added user is resolved after this time.
 const PASSWD_KEPT: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

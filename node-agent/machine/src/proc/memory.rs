@@ -1,7 +1,7 @@
 //! Memory use of a process, with shared pages divided among the processes that map them.
 //!
-//! Pages of files are left out: the kernel can drop them, and they are the same for every process that reads the file.
-//! Measuring walks page tables under the process's address-space lock, so it may block.
+//! File-backed pages are excluded: the kernel can drop them, and all readers of the file share them. Measuring walks
+//! page tables under the process's address-space lock, so it may block.
 
 use migration::procfs;
 
@@ -35,7 +35,8 @@ impl Memory {
     }
 }
 
-/// A body's file mappings are anonymous memory whose missing pages are fetched from home, which `smaps` flags as `um`.
+/// Sums the PSS of all mappings except a body's file mappings. Those are anonymous memory whose missing pages are
+/// fetched from home, which `smaps` flags as `um`.
 fn without_fetched(smaps: &str) -> u64 {
     let (mut total_kib, mut mapping_kib) = (0_u64, 0);
     for line in smaps.lines() {

@@ -10,7 +10,7 @@ fn a_hostile_name_does_not_shift_the_fields() {
     assert_eq!(process.parent, 1);
     assert_eq!((process.rss_bytes, process.uids), (12 * 1024, [1000, 1001, 1002]));
     assert!(!process.belongs_to(1000) && !process.zombie && !process.kernel);
-    assert_eq!(process.privilege(), Some("it runs with the rights of another user"));
+    assert_eq!(process.privilege(), Some("it runs with the privileges of another user"));
     assert_eq!(parse(7, "7 (a", status), None);
 }
 
@@ -24,7 +24,7 @@ fn a_process_whose_name_is_no_text_is_there_too() {
     fs::copy("/bin/sleep", &program).unwrap();
     let mut child = std::process::Command::new(&program).arg("60").spawn().unwrap();
     let mut found = process(child.id());
-    // Whoever started it goes on as soon as it has a memory of its own, before it has its name.
+    // `spawn` returns once the child has its own address space, which is before its name is set.
     while found.as_ref().is_some_and(|found| !found.comm.ends_with("sleeps")) {
         std::thread::yield_now();
         found = process(child.id());

@@ -10,11 +10,11 @@ use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 /// The IDs by which the kernel checks access to files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credentials {
-    /// The user.
+    /// User ID.
     pub uid: u32,
-    /// The primary group.
+    /// Primary group ID.
     pub gid: u32,
-    /// The supplementary groups.
+    /// Supplementary group IDs.
     pub groups: Vec<u32>,
 }
 
@@ -47,10 +47,10 @@ impl Credentials {
     /// parent-death signal. The process is not dumpable afterwards.
     ///
     /// # Errors
-    /// That of `work`; EPERM if the caller is neither root nor that user; EINVAL for the ID -1.
+    /// Returns the error of `work`; EPERM if the caller is neither root nor that user; EINVAL for the ID -1.
     ///
     /// # Panics
-    /// If the former IDs cannot be restored.
+    /// Panics if the previous IDs cannot be restored.
     pub fn apply<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         if self.uid == geteuid().as_raw() {
             return work();
@@ -68,7 +68,7 @@ impl Credentials {
     }
 }
 
-/// Gives the thread its former IDs back when it is dropped.
+/// Guard that restores the thread's previous IDs on drop.
 struct Restore {
     uid: Uid,
     gid: Gid,
@@ -80,8 +80,8 @@ impl Drop for Restore {
         set_thread_res_uid(None, self.uid, None)
             .and_then(|()| set_thread_res_gid(None, self.gid, None))
             .and_then(|()| set_thread_groups(&self.groups))
-            .expect("a thread may return to its saved IDs");
-        // The kernel has set the flag to fs.suid_dumpable. The call fails only for an invalid argument.
+            .expect("a thread can always return to its saved IDs");
+        // The ID change has reset the dumpable flag to fs.suid_dumpable. The call fails only for an invalid argument.
         let _ = confine::not_dumpable();
     }
 }

@@ -1,18 +1,18 @@
-//! The brake: when more is moved all over the cluster than can be right, every move must gain twice as much.
+//! Churn damping: when the cluster-wide migration rate is too high, every migration must gain twice as much.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::tunables::Tunables;
 
-/// The moves that left this node lately.
+/// Times of the recent migrations away from this node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Brake {
     moves: VecDeque<Duration>,
 }
 
 impl Brake {
-    /// A move left this node.
+    /// Records a migration away from this node.
     pub fn note(&mut self, now: Duration) {
         if self.moves.len() == MOVES_MAX {
             self.moves.pop_front();
@@ -20,14 +20,15 @@ impl Brake {
         self.moves.push_back(now);
     }
 
-    /// Moves that left this node within the brake's window, as it tells the others.
+    /// Returns the number of migrations away from this node within the brake window. The number is gossiped to other
+    /// nodes.
     #[must_use]
     pub fn recent(&self, now: Duration, tunables: &Tunables) -> u8 {
         let recent = self.moves.iter().filter(|at| now.saturating_sub(**at) < tunables.brake_window).count();
         u8::try_from(recent).unwrap_or(u8::MAX)
     }
 
-    /// The gain that a move needs now, in seconds, when other nodes tell of so many recent moves each.
+    /// Returns the minimum benefit for a migration, in seconds, given the recent migration counts of the other nodes.
     #[must_use]
     pub fn benefit_min_s(&self, now: Duration, others: impl Iterator<Item = u8>, tunables: &Tunables) -> f64 {
         let own = (f64::from(self.recent(now, tunables)), 1.0);
@@ -37,7 +38,7 @@ impl Brake {
     }
 }
 
-/// Moves that are remembered: more than enough for any sensible bound.
+/// Maximum number of migrations remembered; well above any sensible threshold.
 const MOVES_MAX: usize = 256;
 
 #[cfg(test)]
@@ -55,7 +56,7 @@ mod tests {
         };
         assert_eq!(needed(20, &[]), 1.0);
         assert_eq!(needed(20, &[16, 12]), 1.0);
-        assert_eq!(needed(20, &[0, 1]), 0.5, "one busy node is no storm");
-        assert_eq!(needed(50, &[]), 0.5, "that was long ago");
+        assert_eq!(needed(20, &[0, 1]), 0.5, "one busy node must not trigger the brake");
+        assert_eq!(needed(50, &[]), 0.5, "migrations outside the window must not count");
     }
 }

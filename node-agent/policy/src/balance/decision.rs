@@ -1,46 +1,46 @@
-//! What was decided and why, with the numbers of both sides: what `homing why` and `homing events` show.
+//! Balancing decisions with the source's and the target's figures, as shown by `homing why` and `homing events`.
 
 use serde::{Deserialize, Serialize};
 
 use super::load::{NodeLoad, NodeNumber};
 
-/// Why a process is moved.
+/// Reason for migrating a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Cause {
-    /// It gains more than the move costs.
+    /// The process gains more than the migration costs.
     Benefit,
-    /// Its node is out of memory.
+    /// The node is running out of memory.
     Memory,
-    /// The owner of its node is at work.
+    /// The node's owner is using the machine.
     Owner,
-    /// Its node is being emptied.
+    /// The node is being drained.
     Drain,
-    /// Its home wants it back: a person said so, or the guest failed.
+    /// The process is recalled home, at a user's request or because the guest failed.
     Recall,
-    /// It has just begun, at a home that is crowded.
+    /// The process has just started on an overloaded home node.
     Start,
 }
 
 impl Cause {
-    /// Whether it would fare better elsewhere, and may as well stay: nobody wants its node empty, or it back.
+    /// Returns whether the migration is optional load balancing, as opposed to an eviction or a recall.
     #[must_use]
     pub fn is_load(self) -> bool {
         matches!(self, Cause::Benefit | Cause::Memory | Cause::Start)
     }
 }
 
-/// A node as it looked when something was decided.
+/// A node's load at the time of a decision.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Side {
-    /// Its number.
+    /// The node's number.
     pub node: NodeNumber,
-    /// Processors asked for, by processors that there are.
+    /// CPU demand, in cores.
     pub demand: f64,
-    /// Processors.
+    /// Number of cores.
     pub cores: f64,
-    /// The part of the memory in use or promised.
+    /// Fraction of the memory that is in use or reserved.
     pub memory_share: f64,
-    /// Seconds for a CPU-second of reference work.
+    /// Seconds that one CPU-second of reference work takes on the node.
     pub stretch: f64,
 }
 
@@ -56,82 +56,82 @@ impl From<&NodeLoad> for Side {
     }
 }
 
-/// What a move would bring and cost, in seconds.
+/// Estimated benefit and cost of a migration, in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Estimate {
-    /// CPU-seconds that the process is expected to need yet.
+    /// CPU-seconds that the process is still expected to need.
     pub remaining_s: f64,
-    /// How long they take where it is.
+    /// Time that the remaining work would take on the current node.
     pub here_s: f64,
-    /// How long they take at the target.
+    /// Time that the remaining work would take on the target.
     pub there_s: f64,
-    /// What the others at the source gain, less what those at the target lose.
+    /// Time gained by the other processes on the source, minus the time lost by those on the target.
     pub others_s: f64,
-    /// The price of the target's last free processors.
+    /// Penalty for taking the target's last free cores.
     pub price_s: f64,
-    /// How long the program stands still.
+    /// Time for which the process is frozen.
     pub freeze_s: f64,
-    /// How long the transfer takes.
+    /// Duration of the memory transfer.
     pub transfer_s: f64,
-    /// What remains of the gain.
+    /// Net benefit, after the penalty and the freeze.
     pub benefit_s: f64,
-    /// What the move costs.
+    /// Cost of the migration.
     pub cost_s: f64,
-    /// What the benefit must exceed.
+    /// Value that `benefit_s` must exceed for the migration to happen.
     pub threshold_s: f64,
 }
 
 impl Estimate {
-    /// Whether the move is worth it.
+    /// Returns whether the benefit exceeds the threshold.
     #[must_use]
     pub fn worth_it(&self) -> bool {
         self.benefit_s > self.threshold_s
     }
 
-    /// What moves are compared by: benefit for each second of cost.
+    /// Returns the benefit per second of cost, by which candidate migrations are ranked.
     #[must_use]
     pub fn merit(&self) -> f64 {
         self.benefit_s / self.cost_s.max(COST_MIN_S)
     }
 }
 
-/// Cheaper moves are not better for being cheaper, in seconds.
+/// Lower bound on the cost used for ranking, in seconds, so that tiny costs do not dominate the ratio.
 const COST_MIN_S: f64 = 0.02;
 
-/// How it ended.
+/// Outcome of a balancing decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The process, or the program that starts, goes.
+    /// The process migrates, or the new program starts on the target.
     Go,
-    /// It stays: nothing better is known.
+    /// The process stays, because no better node is known.
     Stay,
-    /// The target's agent refused under its own numbers.
+    /// The target's agent refused, based on its own load.
     Refused(super::desk::Refusal),
 }
 
-/// One decision about one process.
+/// A balancing decision about one process.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Decision {
-    /// The process, by the caller's number.
+    /// Caller-assigned ID of the process.
     pub process: u64,
-    /// Why it was considered.
+    /// Reason why a migration was considered.
     pub cause: Cause,
-    /// Where it is.
+    /// Load of the node on which the process runs.
     pub here: Side,
-    /// The target as the source knew it.
+    /// Load of the target, as known to the source.
     pub there: Side,
-    /// The target as it says itself, once it was asked.
+    /// Load that the target itself reported, if it was asked.
     pub truth: Option<Side>,
-    /// The source's numbers.
+    /// The source's estimate.
     pub claimed: Estimate,
-    /// The target's numbers.
+    /// The target's estimate, if it accepted.
     pub confirmed: Option<Estimate>,
     /// The outcome.
     pub verdict: Verdict,
 }
 
 impl Decision {
-    /// One line for people, with the numbers of both sides; `name` names a node.
+    /// Returns a one-line description with the figures of both nodes. `name` maps a node number to its name.
     #[must_use]
     pub fn told(&self, name: impl Fn(NodeNumber) -> String) -> String {
         let there = self.truth.as_ref().unwrap_or(&self.there);
@@ -144,23 +144,23 @@ impl Decision {
             cause => {
                 let without = if cause == Cause::Start { " without it" } else { "" };
                 let (here, there) = (self.here.load(), there.load());
-                format!("load {here} at {here_name}{without}, {there} with it at {there_name}")
+                format!("load {here} cores at {here_name}{without}, {there} cores with it at {there_name}")
             }
         };
         let Estimate { benefit_s, threshold_s, .. } = self.claimed;
         let confirmed = self.confirmed.map_or(String::new(), |confirmed| {
-            format!(" by the numbers of {here_name}, {:.1} s by those of {there_name}", confirmed.benefit_s)
+            format!(" as estimated by {here_name}, {:.1} s as estimated by {there_name}", confirmed.benefit_s)
         });
         let gain = match self.cause {
-            Cause::Benefit => format!("saves {benefit_s:.1} s{confirmed}, {threshold_s:.1} s are asked for"),
-            Cause::Memory => "for want of memory".to_owned(),
-            Cause::Owner => "the owner is at work".to_owned(),
-            Cause::Drain => "the node is being emptied".to_owned(),
-            Cause::Recall => "home wants it back".to_owned(),
+            Cause::Benefit => format!("saves {benefit_s:.1} s{confirmed}, threshold {threshold_s:.1} s"),
+            Cause::Memory => "the node is low on memory".to_owned(),
+            Cause::Owner => "the owner is using the machine".to_owned(),
+            Cause::Drain => "the node is being drained".to_owned(),
+            Cause::Recall => "recalled by its home node".to_owned(),
             Cause::Start => {
                 let Estimate { here_s, there_s, .. } = self.confirmed.unwrap_or(self.claimed);
                 format!(
-                    "it has just begun; a second of its work costs it and others {here_s:.1} s here, {there_s:.1} s there"
+                    "it has just started; each CPU-second costs it and other processes {here_s:.1} s here, {there_s:.1} s there"
                 )
             }
         };
@@ -173,9 +173,9 @@ impl Decision {
 }
 
 impl Side {
-    /// Such as `3.0 on 2`.
+    /// Formats demand and core count, for example `3.0 on 2`.
     fn load(&self) -> String {
-        // Parts of a processor only where there are any.
+        // Show decimals only if the core count is fractional.
         format!("{:.1} on {}", self.demand, (self.cores * 100.0).round() / 100.0)
     }
 }
@@ -202,12 +202,12 @@ mod tests {
         let name = |number: NodeNumber| format!("n{}", number.0);
         assert_eq!(
             decision.told(name),
-            "load 6.0 on 2 at n1, 1.5 on 2 with it at n2; saves 35.1 s by the numbers of n1, 34.0 s by those of n2, \
-             0.6 s are asked for"
+            "load 6.0 on 2 cores at n1, 1.5 on 2 cores with it at n2; saves 35.1 s as estimated by \
+             n1, 34.0 s as estimated by n2, threshold 0.6 s"
         );
         let refused = Decision { verdict: Verdict::Refused(super::super::desk::Refusal::NoSlot), ..decision };
-        assert!(refused.told(name).ends_with("; n2 refuses: too many arrive at the same time"));
+        assert!(refused.told(name).ends_with("; n2 refuses: too many migrations are arriving at once"));
         let memory = Decision { cause: Cause::Memory, ..decision };
-        assert_eq!(memory.told(name), "memory 10 % full at n1, 10 % with it at n2; for want of memory");
+        assert_eq!(memory.told(name), "memory 10 % full at n1, 10 % with it at n2; the node is low on memory");
     }
 }

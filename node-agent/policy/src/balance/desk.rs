@@ -1,5 +1,5 @@
-//! The handshake at the target: it alone knows its load, so it has the last word, and what it promised counts as load
-//! from then on.
+//! Admission control at the target of a migration. Only the target knows its current load, so it makes the final
+//! decision, and the capacity that it reserves counts as load from then on.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,45 +9,45 @@ use serde::{Deserialize, Serialize};
 use super::load::{NodeLoad, NodeNumber};
 use super::tunables::{self, Tunables};
 
-/// Whose promise: the asking node, and its number for the process.
+/// Key of a reservation: the requesting node and that node's ID for the process.
 pub type Key = (NodeNumber, u64);
 
-/// What somebody wants to bring.
+/// A request to reserve capacity for an incoming process.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Claim {
-    /// The process that it is for.
+    /// The process for which the capacity is requested.
     pub key: Key,
-    /// Processors.
+    /// CPU demand, in cores.
     pub demand: f64,
     /// Memory, in MiB.
     pub mem_mib: f64,
-    /// When it is asked for, on the target's clock.
+    /// Time of the request, on the target's clock.
     pub now: Duration,
 }
 
-/// Why a target takes nobody.
+/// Reason why a target refuses a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// It is drained or blocked, or its owner is at work.
+    /// The node is draining or blocked, or its owner is using it.
     Closed,
-    /// As many as may arrive at a time are arriving.
+    /// All slots for incoming migrations are in use.
     NoSlot,
-    /// It would have too little memory.
+    /// Too little memory would remain free.
     Memory,
-    /// It is not worth it under the target's own numbers.
+    /// At the target's actual load, the migration is not worthwhile.
     NotWorthIt,
-    /// The claim makes no sense.
+    /// The request contains invalid figures or comes from the wrong node.
     BadClaim,
 }
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Refusal::Closed => "it takes nobody now",
-            Refusal::NoSlot => "too many arrive at the same time",
-            Refusal::Memory => "too little memory would remain",
-            Refusal::NotWorthIt => "its load is not what the source believed",
-            Refusal::BadClaim => "the claim makes no sense",
+            Refusal::Closed => "it currently accepts no guest processes",
+            Refusal::NoSlot => "too many migrations are arriving at once",
+            Refusal::Memory => "too little free memory would remain",
+            Refusal::NotWorthIt => "its actual load is higher than the source assumed",
+            Refusal::BadClaim => "the capacity request is invalid",
         })
     }
 }
@@ -55,42 +55,43 @@ impl fmt::Display for Refusal {
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Promise {
     claim: Claim,
-    /// `None` once the transfer has begun: then the warden that receives it keeps the promise alive.
+    /// Expiry time; `None` once the transfer has started, because the receiving warden then keeps the reservation
+    /// alive.
     expires: Option<Duration>,
 }
 
-/// What a node has promised to those who asked.
+/// The capacity that a node has reserved for incoming processes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Desk {
     promises: Vec<Promise>,
 }
 
 impl Desk {
-    /// What is promised to programs and processes that are not there yet: processors, and memory in MiB.
+    /// Returns the total reserved for processes that have not arrived yet: cores, and memory in MiB.
     #[must_use]
     pub fn promised(&self, now: Duration) -> (f64, f64) {
         let valid = self.promises.iter().filter(|promise| promise.valid(now));
         valid.fold((0.0, 0.0), |sum, promise| (sum.0 + promise.claim.demand, sum.1 + promise.claim.mem_mib))
     }
 
-    /// How many arrive at the time.
+    /// Returns the number of unexpired reservations.
     #[must_use]
     pub fn arriving(&self, now: Duration) -> usize {
         self.promises.iter().filter(|promise| promise.valid(now)).count()
     }
 
-    /// The node's measured load with all that is promised.
+    /// Returns the node's measured load plus all reservations.
     #[must_use]
     pub fn load(&self, measured: &NodeLoad, now: Duration) -> NodeLoad {
         let (demand, mem_mib) = self.promised(now);
         measured.with(demand, mem_mib)
     }
 
-    /// Promises room if the doors are open, a slot is free, memory stays below `memory_max` and `worth_it` says so of
-    /// the node's true load with all promises. `measured` is that load without them.
+    /// Reserves capacity if the node is open, a slot is free, memory use stays within `memory_max`, and `is_worthwhile`
+    /// accepts the node's load including reservations. `measured` is the load without them.
     ///
     /// # Errors
-    /// The first of these reasons that fails.
+    /// Returns the refusal for the first of these checks that fails.
     pub fn admit(
         &mut self,
         claim: &Claim,
@@ -103,7 +104,7 @@ impl Desk {
         if !(demand.is_finite() && mem_mib.is_finite() && demand >= 0.0 && mem_mib >= 0.0) {
             return Err(Refusal::BadClaim);
         }
-        // A repeated question must not count against itself.
+        // A retried request must not be counted against its own earlier reservation.
         self.promises.retain(|promise| promise.valid(now) && promise.claim.key != key);
         let truth = self.load(measured, now);
         let taken: f64 = self.promises.iter().map(|promise| tunables.slot_share(promise.claim.mem_mib)).sum();
@@ -122,21 +123,22 @@ impl Desk {
         }
     }
 
-    /// The transfer has begun; false if the promise has expired, and the process must not come.
+    /// Marks the transfer as started. Returns false if the reservation has expired, in which case the process must not
+    /// come.
     pub fn begin(&mut self, key: Key, now: Duration) -> bool {
         let promise = self.promises.iter_mut().find(|promise| promise.claim.key == key && promise.valid(now));
         promise.map(|promise| promise.expires = None).is_some()
     }
 
-    /// Whether the process may still be committed here: it has a promise, the doors are open, and the memory of all who
-    /// are here or were promised room is below `memory_max`.
+    /// Returns whether the migration may still be committed: the reservation is valid, the node is open, and memory use
+    /// including all reservations is within `memory_max`.
     #[must_use]
     pub fn may_commit(&self, key: Key, measured: &NodeLoad, memory_max: f64, now: Duration) -> bool {
         let promised = self.promises.iter().any(|promise| promise.claim.key == key && promise.valid(now));
         promised && measured.doors.open() && self.load(measured, now).memory_share() <= memory_max
     }
 
-    /// The process is here and counts by itself, or does not come.
+    /// Releases a reservation, because the process has arrived and is now measured, or is not coming.
     pub fn release(&mut self, key: Key) {
         self.promises.retain(|promise| promise.claim.key != key);
     }
@@ -178,7 +180,7 @@ mod tests {
         admit(&mut desk, &claim(2, 0)).unwrap();
         assert!(desk.begin(claim(1, 0).key, Duration::from_secs(4)));
         assert_eq!(desk.arriving(Duration::from_secs(60)), 1);
-        assert!(!desk.begin(claim(2, 0).key, Duration::from_secs(60)), "it came too late");
+        assert!(!desk.begin(claim(2, 0).key, Duration::from_secs(60)), "an expired reservation must not be usable");
         desk.release(claim(1, 0).key);
         assert_eq!(desk.arriving(Duration::from_secs(60)), 0);
     }

@@ -1,4 +1,5 @@
-//! A node is emptied: for its owner, at once and with the guests throttled, or for a drain.
+//! Evicts all processes from a node, for a drain or for the machine's owner. For the owner, guest processes are also
+//! throttled at once.
 //!
 //! ```text
 //!   [open] ──begin──▶ [leaving] ──nobody left──▶ [empty]
@@ -13,68 +14,68 @@ use super::load::{NodeLoad, NodeNumber};
 use super::ties::{Distance, Ties};
 use super::tunables::Tunables;
 
-/// A body that has to leave.
+/// A body that must leave the node.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Leaving<'a> {
-    /// The caller's number for it.
+    /// Caller-assigned ID of the body.
     pub number: u64,
-    /// Processors it asks for.
+    /// CPU demand, in cores.
     pub demand: f64,
-    /// Its memory, in MiB.
+    /// Memory size, in MiB.
     pub mem_mib: f64,
-    /// Home and peers.
+    /// The body's home and communication peers.
     pub ties: Ties<'a>,
 }
 
-/// What happened.
+/// An input to the eviction state machine.
 #[derive(Clone, Copy, Debug)]
 pub enum Event<'a> {
-    /// Time has passed: these bodies are here, and these nodes are there.
+    /// Periodic update with the current bodies and nodes.
     Tick {
-        /// The bodies that have to leave and are not on their way.
+        /// The bodies on this node that must leave.
         here: &'a [Leaving<'a>],
-        /// The other nodes, homes among them.
+        /// Loads of the other nodes, including the bodies' homes.
         nodes: &'a [NodeLoad],
     },
-    /// A body is gone.
+    /// The body with this ID has left the node.
     Gone(u64),
-    /// A body could not be moved.
+    /// The migration of the body with this ID failed.
     Failed(u64),
 }
 
-/// What is to be done.
+/// An output of the eviction state machine, for the caller to act on.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Action {
-    /// The guests get the least share of the processors that there is, or stand still.
+    /// Give guest processes the lowest possible CPU share, or freeze them.
     Throttle,
-    /// This body goes to that node.
+    /// Migrate a body to another node.
     Move {
-        /// The body.
+        /// ID of the body.
         number: u64,
-        /// Its target; its home if no other node has room.
+        /// Target node; the body's home if no other node has capacity.
         to: NodeNumber,
     },
-    /// There is no place for this body, not even its home: it stands still until there is.
+    /// Freeze this body until a target is available; not even its home is reachable.
     Freeze(u64),
-    /// No body is here.
+    /// All bodies have left.
     Empty,
 }
 
-/// One emptying of a node.
+/// State of one eviction of a node.
 #[derive(Clone, Debug)]
 pub struct Eviction {
     cause: Cause,
     node: NodeNumber,
     throttled: bool,
     on_their_way: Vec<u64>,
-    /// Bodies whose move failed: they go straight home.
+    /// Bodies whose last migration failed, and which are sent straight home next.
     homesick: Vec<u64>,
     frozen: Vec<u64>,
     empty: bool,
 }
 
 impl Eviction {
-    /// Begins to empty `node`; the caller has closed its doors and says so to all.
+    /// Starts evicting `node`. The caller must have closed the node to new processes and announced that.
     #[must_use]
     pub fn new(node: NodeNumber, cause: Cause) -> Eviction {
         let lists = (Vec::new(), Vec::new(), Vec::new());
@@ -82,13 +83,13 @@ impl Eviction {
         Eviction { cause, node, throttled: false, on_their_way, homesick, frozen, empty: false }
     }
 
-    /// The bodies that are moved at the time.
+    /// Returns the IDs of the bodies that are currently migrating.
     #[must_use]
     pub fn on_their_way(&self) -> &[u64] {
         &self.on_their_way
     }
 
-    /// The one place where the state changes.
+    /// Handles an event and returns the resulting actions. This is the only method that changes the state.
     pub fn step(&mut self, event: Event<'_>, distance: &impl Distance, tunables: &Tunables) -> Vec<Action> {
         match event {
             Event::Tick { here, nodes } => self.tick(here, nodes, distance, tunables),
@@ -100,7 +101,7 @@ impl Eviction {
                 self.on_their_way.retain(|one| *one != number);
                 let known = self.homesick.len();
                 self.homesick.retain(|one| *one != number);
-                // Whom not even home takes tries the others again.
+                // If the migration home failed too, try the other nodes again.
                 if self.homesick.len() == known && known < BODIES_MAX {
                     self.homesick.push(number);
                 }
@@ -124,7 +125,7 @@ impl Eviction {
         let waiting = |body: &&Leaving<'_>| !self.on_their_way.contains(&body.number);
         let mut waiting: Vec<&Leaving<'_>> = here.iter().filter(waiting).collect();
         waiting.sort_by(|a, b| a.mem_mib.total_cmp(&b.mem_mib).then(a.number.cmp(&b.number)));
-        // What is sent in this very step counts at its target.
+        // Add each body sent in this step to its target's load.
         let mut nodes = nodes.to_vec();
         for body in waiting {
             if self.on_their_way.len() >= STREAMS {
@@ -151,7 +152,8 @@ impl Eviction {
         actions
     }
 
-    /// Where a body goes: where it fares best among those that have room, else home, which always takes its own.
+    /// Returns the index of the fastest node with capacity for `body`, or else of its home, which always accepts its
+    /// own processes.
     fn target(
         &self,
         body: &Leaving<'_>,
@@ -176,11 +178,11 @@ impl Eviction {
     }
 }
 
-/// Bodies that leave at the same time.
+/// Maximum number of bodies that migrate concurrently.
 pub const STREAMS: usize = 4;
 
-/// Within what time after the flag the owner has the processors.
+/// Time within which the owner gets the CPUs back after being detected.
 pub const THROTTLED_WITHIN: Duration = Duration::from_secs(1);
 
-/// Bodies that are remembered, as many as a node holds.
+/// Maximum number of bodies tracked, which is as many as a node can hold.
 const BODIES_MAX: usize = 1024;

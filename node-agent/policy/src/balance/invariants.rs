@@ -1,4 +1,4 @@
-//! What always holds, each under its number in the list of [`super`].
+//! Tests of the policy's invariants, numbered as in the list in [`super`].
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ fn around<'a>(
     Surroundings { window, known, distance: &FAR, now, benefit_min_s: tunables.benefit_min_s, tunables }
 }
 
-/// Where the best move of a process that is alone in its choice goes to.
+/// Returns the best target for `process` when it is the only candidate on its node.
 fn best(
     here: &NodeLoad,
     process: Process<'_>,
@@ -80,7 +80,7 @@ fn i02_one_move_per_residency() {
     assert_eq!(goes(105.0), Some(2));
 }
 
-/// Both are crowded, and differ by less than is known of their loads.
+/// Both nodes are overloaded, and their loads differ by less than the measurement error.
 #[test]
 fn nobody_moves_for_an_error_of_measurement() {
     let crowded = |number, cores, demand| node(number, cores, 1.0).loaded(demand, 1000.0).unwrap();
@@ -94,7 +94,7 @@ fn nobody_moves_for_an_error_of_measurement() {
     assert!(goes(&Tunables { error: 0.0, ..Tunables::default() }));
 }
 
-/// Loads are known well enough to tell five programs from three.
+/// The error margin is small enough to distinguish a load of five from a load of three.
 #[test]
 fn two_programs_more_than_elsewhere_are_no_error() {
     let alike = |cores, most, least| {
@@ -109,7 +109,7 @@ fn two_programs_more_than_elsewhere_are_no_error() {
     assert_eq!(alike(1.0, 5.0, 4.0), None);
 }
 
-/// Processes of a closed cluster, moved by the policy alone; returns the tick of the last move.
+/// Runs the policy on a cluster with a fixed set of processes, and returns the tick of the last migration.
 fn settle(speeds: &[f64], processes: usize, stale_ticks: usize, ticks: usize) -> usize {
     let tunables = Tunables::default();
     let mut at: Vec<usize> = vec![0; processes];
@@ -166,12 +166,13 @@ fn i03_a_constant_load_comes_to_rest() {
         (vec![0.7, 1.0, 1.0, 1.5], 12),
         (vec![0.7, 1.0, 1.0, 1.5], 23),
     ] {
-        // Each node moves one process a tick, so it takes as many ticks as have to leave, and ten.
+        // A node migrates one process per tick, so allow one tick for each process that must leave, plus ten.
         let leaving = processes - processes / speeds.len();
         for stale_ticks in [0, 16] {
             let last = settle(&speeds, processes, stale_ticks, 1200);
             let most = leaving + 10 + 2 * stale_ticks;
-            assert!(last <= most, "{last} of {most} ticks: {speeds:?}, {processes}, {stale_ticks}");
+            assert!(last <= most, "last migration at tick {last}, limit {most}: speeds {speeds:?}, {processes} processes, \
+             stale by {stale_ticks} ticks");
         }
     }
 }
@@ -190,16 +191,16 @@ fn i04_the_target_alone_promises_room() {
     let mut ask =
         |number, now_s| desk.admit(&claim(number, now_s), &target, tunables.memory_hard, &tunables, |_| true);
     assert_eq!([ask(1, 0.0), ask(2, 0.0), ask(3, 0.0)], [Ok(()), Ok(()), Ok(())]);
-    assert_eq!(ask(4, 0.0), Err(Refusal::Memory), "7600 of 8192 MiB would be above 0.9");
-    assert_eq!(ask(5, 5.0), Ok(()), "promises expire");
+    assert_eq!(ask(4, 0.0), Err(Refusal::Memory), "7600 of 8192 MiB would exceed the 90 % limit");
+    assert_eq!(ask(5, 5.0), Ok(()), "the earlier reservations must have expired");
     assert_eq!(desk.promised(seconds(5.0)), (1.0, 400.0));
     let key = claim(5, 5.0).key;
     assert!(desk.may_commit(key, &target, tunables.memory_hard, seconds(6.0)));
     let full = target.loaded(0.0, 7372.0).unwrap();
-    assert!(!desk.may_commit(key, &full, tunables.memory_hard, seconds(6.0)), "memory has gone meanwhile");
+    assert!(!desk.may_commit(key, &full, tunables.memory_hard, seconds(6.0)), "memory has filled up since the reservation");
     let doors = Doors { draining: true, ..Doors::default() };
     assert!(!desk.may_commit(key, &target.with_doors(doors), tunables.memory_hard, seconds(6.0)));
-    assert!(!desk.may_commit(key, &target, tunables.memory_hard, seconds(10.0)), "it has expired");
+    assert!(!desk.may_commit(key, &target, tunables.memory_hard, seconds(10.0)), "the reservation has expired");
     let closed = target.with_doors(doors);
     let refused = desk.admit(&claim(6, 20.0), &closed, tunables.memory_hard, &tunables, |_| true);
     assert_eq!(refused, Err(Refusal::Closed));
@@ -238,7 +239,7 @@ fn i07_an_owner_gets_the_machine_and_a_drain_empties_it() {
     let mut steps = 0;
     while !here.is_empty() {
         let actions = eviction.step(Event::Tick { here: &here, nodes: &nodes }, &FAR, &tunables);
-        assert_eq!(actions.contains(&Action::Throttle), steps == 0, "at once, and once");
+        assert_eq!(actions.contains(&Action::Throttle), steps == 0, "throttling must happen exactly once, in the first step");
         let moved: Vec<u64> = actions
             .iter()
             .filter_map(|action| match action {
@@ -258,7 +259,7 @@ fn i07_an_owner_gets_the_machine_and_a_drain_empties_it() {
         }
         steps += 1;
     }
-    assert_eq!(steps, 3, "four at a time");
+    assert_eq!(steps, 3, "four bodies must leave per step");
     let rest = eviction.step(Event::Tick { here: &[], nodes: &nodes }, &FAR, &tunables);
     assert_eq!(rest, [Action::Empty]);
 }
@@ -271,13 +272,13 @@ fn i07_without_room_bodies_go_home_or_stand_still() {
     let mut eviction = Eviction::new(NodeNumber(9), Cause::Owner);
     let nodes = [full(2)];
     let actions = eviction.step(Event::Tick { here: &[body], nodes: &nodes }, &FAR, &tunables);
-    assert_eq!(actions, [Action::Throttle, Action::Freeze(1)], "home cannot be reached");
+    assert_eq!(actions, [Action::Throttle, Action::Freeze(1)], "the body must be frozen while home is unreachable");
     let nodes = [full(1), full(2)];
     let actions = eviction.step(Event::Tick { here: &[body], nodes: &nodes }, &FAR, &tunables);
-    assert_eq!(actions, [Action::Move { number: 1, to: NodeNumber(1) }], "home always takes its own");
+    assert_eq!(actions, [Action::Move { number: 1, to: NodeNumber(1) }], "home must accept its own process even when full");
     eviction.step(Event::Failed(1), &FAR, &tunables);
     let actions = eviction.step(Event::Tick { here: &[body], nodes: &nodes }, &FAR, &tunables);
-    assert_eq!(actions, [Action::Move { number: 1, to: NodeNumber(1) }], "a failed move is tried again");
+    assert_eq!(actions, [Action::Move { number: 1, to: NodeNumber(1) }], "a failed migration must be retried");
 }
 
 #[test]
@@ -309,7 +310,7 @@ fn i14_a_program_that_calls_home_all_the_time_ends_there() {
         let program = Program { demand: 1.0, mem_mib: 256.0, ties: ties(1) };
         let offers =
             placement::rank(&program, &home, &[away], &FAR, &mut Random::new(1), &Tunables::default());
-        assert!(demand > 3 || offers.is_empty(), "a free home keeps it");
+        assert!(demand > 3 || offers.is_empty(), "a home with free cores must keep the program");
     }
 }
 
@@ -349,7 +350,7 @@ fn a_node_without_memory_sheds_the_smallest_process_that_is_enough() {
         [node(2, 4.0, 1.0).loaded(3.0, 6000.0).unwrap(), node(3, 4.0, 1.0).loaded(9.0, 0.0).unwrap()];
     let proposals = usher::rank(&here, &processes, &around(&window, &[], seconds(9.0), &tunables));
     let order: Vec<_> = proposals.iter().map(|one| (one.process, one.there.node.0)).collect();
-    assert_eq!(order[0], (2, 2), "400 MiB clear the excess of 254, and node 3 is too busy");
+    assert_eq!(order[0], (2, 2), "400 MiB cover the excess of 254 MiB, and node 3 is too busy");
     assert!(order.iter().all(|(_, to)| *to == 2));
     let mut refused = Journey::default();
     refused.refused(NodeNumber(2), seconds(8.0));

@@ -1,4 +1,4 @@
-//! Where a process has been, and what that forbids it.
+//! A process's recent migrations, and the restrictions that they put on the next one.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::decision::Cause;
 use super::load::NodeNumber;
 use super::tunables::Tunables;
 
-/// The moves of one process, kept by its home, which grants every one of them.
+/// Migration history of one process. Its home keeps it, because home grants every migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Journey {
     moved: Option<Duration>,
@@ -17,7 +17,7 @@ pub struct Journey {
 }
 
 impl Journey {
-    /// The process left `from` for another node.
+    /// Records that the process migrated away from `from`.
     pub fn moved(&mut self, from: NodeNumber, now: Duration) {
         self.moved = Some(now);
         self.failures = 0;
@@ -28,13 +28,13 @@ impl Journey {
         self.left.push((from, now));
     }
 
-    /// Returns whether the process has migrated by load.
+    /// Returns whether the process has been migrated by the load balancer.
     #[must_use]
     pub fn has_moved(&self) -> bool {
         self.moved.is_some()
     }
 
-    /// A move did not come about. After some of them the process is left alone for a while.
+    /// Records a failed migration. After several failures the process is not migrated for a while.
     pub fn failed(&mut self, now: Duration, tunables: &Tunables) {
         self.failures = self.failures.saturating_add(1);
         if self.failures >= tunables.failures_max {
@@ -43,7 +43,7 @@ impl Journey {
         }
     }
 
-    /// `by` does not take this process, whatever room it has: it is left out for a while.
+    /// Records that node `by` refused this process regardless of capacity, so that it is skipped for a while.
     pub fn refused(&mut self, by: NodeNumber, now: Duration) {
         self.refused.retain(|(node, _)| *node != by);
         if self.refused.len() == REFUSED_MAX {
@@ -52,30 +52,31 @@ impl Journey {
         self.refused.push((by, now));
     }
 
-    /// It cannot be moved as it is: it is left alone for a while.
+    /// Records that the process cannot migrate in its current state, so that it is not tried for a while.
     pub fn held(&mut self, now: Duration, tunables: &Tunables) {
         self.sticky_until = Some(now + tunables.sticky);
     }
 
-    /// The nodes that it left, and how long ago: what the next one has to know.
+    /// Returns the nodes that the process left and how long ago, to be passed on to its next node.
     pub fn left(&self, now: Duration) -> impl Iterator<Item = (NodeNumber, Duration)> + '_ {
         self.left.iter().map(move |(node, at)| (*node, now.saturating_sub(*at)))
     }
 
-    /// The journey of a process that has just come, by what its home told.
+    /// Creates the history of a process that has just arrived, from the list that its home sent.
     #[must_use]
     pub fn arrived(left: impl Iterator<Item = (NodeNumber, Duration)>, now: Duration) -> Journey {
         let left = left.take(LEFT_MAX).map(|(node, ago)| (node, now.saturating_sub(ago))).collect();
         Journey { moved: Some(now), left, ..Journey::default() }
     }
 
-    /// Whether a move for this reason may begin: it has been here long enough, and the last moves did not all fail.
+    /// Returns whether the process may migrate for this cause: it has stayed long enough and is not backing off after
+    /// failures.
     #[must_use]
     pub fn may_leave(&self, cause: Cause, now: Duration, tunables: &Tunables) -> bool {
         let stay = match cause {
             Cause::Benefit => tunables.residency,
             Cause::Memory => RESIDENCY_SHORT.min(tunables.residency),
-            // Whoever has moved has begun long ago.
+            // A process that has already migrated is no longer new.
             Cause::Start => Duration::MAX,
             Cause::Owner | Cause::Drain | Cause::Recall => return true,
         };
@@ -83,7 +84,8 @@ impl Journey {
         stayed && self.sticky_until.is_none_or(|until| now >= until)
     }
 
-    /// Whether a move to `node` for this reason is no return that is too early, and was not refused there just now.
+    /// Returns whether `node` is an allowed target: the process has neither left it nor been refused by it too
+    /// recently.
     #[must_use]
     pub fn may_go_to(&self, node: NodeNumber, cause: Cause, now: Duration, tunables: &Tunables) -> bool {
         let within = |list: &[(NodeNumber, Duration)], time| {
@@ -91,7 +93,7 @@ impl Journey {
         };
         let refused_for = match cause {
             Cause::Benefit | Cause::Memory | Cause::Start => tunables.sticky,
-            // It has to go somewhere, and what was in the way may be over.
+            // The process must go somewhere, and the reason for the refusal may have passed.
             Cause::Owner | Cause::Drain | Cause::Recall => REFUSED_SHORT,
         };
         !within(&self.refused, refused_for)
@@ -99,17 +101,17 @@ impl Journey {
     }
 }
 
-/// Nodes that are remembered as left. A process that stays [`Tunables::residency`] at each is at no more of them within
-/// [`Tunables::no_return`].
+/// Maximum number of previous nodes remembered. A process that stays [`Tunables::min_residency`] on each cannot visit
+/// more within [`Tunables::no_return_period`].
 const LEFT_MAX: usize = 16;
 
-/// Nodes that are remembered as closed to a process: more than are asked at a time.
+/// Maximum number of refusing nodes remembered; more than are asked in one search.
 const REFUSED_MAX: usize = 64;
 
-/// After this time a process that has to leave asks again where it was refused.
+/// Time after which a process that must leave retries a node that refused it.
 const REFUSED_SHORT: Duration = Duration::from_secs(30);
 
-/// The residency of a process that has to make room.
+/// Minimum stay on a node before a process can be migrated because of memory pressure.
 const RESIDENCY_SHORT: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
@@ -125,7 +127,7 @@ mod tests {
             journey.failed(Duration::from_secs(second), &tunables);
         }
         assert!(!journey.may_leave(Cause::Memory, Duration::from_secs(303), &tunables));
-        assert!(journey.may_leave(Cause::Drain, Duration::from_secs(5), &tunables), "it has to");
+        assert!(journey.may_leave(Cause::Drain, Duration::from_secs(5), &tunables), "a drain must override the backoff");
         assert!(journey.may_leave(Cause::Benefit, Duration::from_secs(304), &tunables));
     }
 
@@ -146,11 +148,11 @@ mod tests {
         let (tunables, second) = (Tunables::default(), Duration::from_secs);
         let mut home = Journey::default();
         home.moved(NodeNumber(1), second(100));
-        // The clock of the next node began later.
+        // The next node's monotonic clock has a later origin.
         let there = Journey::arrived(home.left(second(110)), second(20));
         let returns = |at| there.may_go_to(NodeNumber(1), Cause::Benefit, second(at), &tunables);
         assert_eq!([returns(69), returns(70)], [false, true]);
-        assert!(!there.may_leave(Cause::Benefit, second(24), &tunables), "it has just come");
+        assert!(!there.may_leave(Cause::Benefit, second(24), &tunables), "a process that has just arrived must stay");
     }
 
     #[test]

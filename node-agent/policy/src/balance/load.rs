@@ -1,10 +1,10 @@
-//! What is known of a node, and what an arrival or a departure would do to those who are there.
+//! The load model of a node, and the effect of an arrival or a departure on the processes that run there.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A node's compact number in its cluster, given when it was admitted.
+/// A node's compact number in its cluster, assigned when it was admitted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeNumber(pub u32);
 
@@ -14,41 +14,41 @@ impl fmt::Display for NodeNumber {
     }
 }
 
-/// Why a node takes nobody, whatever its load.
+/// Conditions that close a node to incoming processes, regardless of its load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Doors {
-    /// It is being emptied.
+    /// The node is being drained.
     pub draining: bool,
-    /// Its owner is at work.
+    /// The node's owner is using the machine.
     pub owner_active: bool,
-    /// Its administrator lets nobody in.
+    /// The administrator has blocked incoming processes.
     pub blocked: bool,
 }
 
 impl Doors {
-    /// Whether processes of other nodes may come.
+    /// Returns whether the node accepts processes from other nodes.
     #[must_use]
     pub fn open(self) -> bool {
         !self.draining && !self.owner_active && !self.blocked
     }
 }
 
-/// A figure that cannot be true.
+/// Error for a load figure that is out of range.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-#[error("{what} of {value} makes no sense")]
+#[error("invalid {what}: {value}")]
 pub struct BadInput {
-    /// Which figure.
+    /// Name of the figure.
     pub what: &'static str,
-    /// Its value.
+    /// The invalid value.
     pub value: f64,
 }
 
-/// One node's capacity and load, as it says itself or as it was when it last did.
+/// A node's capacity and load, as measured or as last reported.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct NodeLoad {
-    /// Which node.
+    /// The node's number.
     pub node: NodeNumber,
-    /// Whether it takes anybody.
+    /// Whether the node accepts incoming processes.
     pub doors: Doors,
     cores: f64,
     speed: f64,
@@ -58,12 +58,12 @@ pub struct NodeLoad {
 }
 
 impl NodeLoad {
-    /// An empty node of so many processors, each `speed` times as fast as the reference.
+    /// Creates an idle node with `cores` cores, each `speed` times as fast as the reference CPU.
     ///
     /// # Errors
-    /// When a figure is not finite or not positive.
+    /// Fails if a figure is not finite or not positive.
     pub fn new(node: NodeNumber, cores: f64, speed: f64, mem_total_mib: f64) -> Result<NodeLoad, BadInput> {
-        for (what, value) in [("processors", cores), ("speed", speed), ("memory", mem_total_mib)] {
+        for (what, value) in [("core count", cores), ("speed", speed), ("memory", mem_total_mib)] {
             if !value.is_finite() || value <= 0.0 {
                 return Err(BadInput { what, value });
             }
@@ -72,10 +72,10 @@ impl NodeLoad {
         Ok(NodeLoad { node, doors, cores, speed, demand: 0.0, mem_total_mib, mem_used_mib: 0.0 })
     }
 
-    /// The same node with this load, reservations included.
+    /// Returns a copy with the given load, which includes reservations.
     ///
     /// # Errors
-    /// When a figure is not finite or negative.
+    /// Fails if a figure is not finite or is negative.
     pub fn loaded(self, demand: f64, mem_used_mib: f64) -> Result<NodeLoad, BadInput> {
         for (what, value) in [("demand", demand), ("used memory", mem_used_mib)] {
             if !value.is_finite() || value < 0.0 {
@@ -85,20 +85,21 @@ impl NodeLoad {
         Ok(NodeLoad { demand, mem_used_mib, ..self })
     }
 
-    /// The same node with these doors.
+    /// Returns a copy with the given admission state.
     #[must_use]
     pub fn with_doors(self, doors: Doors) -> NodeLoad {
         NodeLoad { doors, ..self }
     }
 
-    /// The same node as fast as `other` if no measurement can tell them apart: nobody moves for the error of one.
+    /// Returns a copy with the speed of `other` if the two differ by less than the measurement error, so that noise
+    /// causes no migration.
     #[must_use]
     pub fn beside(self, other: &NodeLoad) -> NodeLoad {
         let is_alike = (self.speed / other.speed).ln().abs() < SPEED_ERROR;
         NodeLoad { speed: if is_alike { other.speed } else { self.speed }, ..self }
     }
 
-    /// The node once so much has come, or gone if negative.
+    /// Returns a copy with the given demand and memory added. Negative values subtract.
     #[must_use]
     pub fn with(self, demand: f64, mem_mib: f64) -> NodeLoad {
         NodeLoad {
@@ -108,55 +109,55 @@ impl NodeLoad {
         }
     }
 
-    /// Processors.
+    /// Returns the number of cores.
     #[must_use]
     pub fn cores(&self) -> f64 {
         self.cores
     }
 
-    /// Speed of one processor; 1 is the reference.
+    /// Returns the speed of one core, relative to the reference CPU.
     #[must_use]
     pub fn speed(&self) -> f64 {
         self.speed
     }
 
-    /// Processors that are asked for, reservations included.
+    /// Returns the CPU demand in cores, including reservations.
     #[must_use]
     pub fn demand(&self) -> f64 {
         self.demand
     }
 
-    /// Memory, in MiB.
+    /// Returns the total memory, in MiB.
     #[must_use]
     pub fn mem_total_mib(&self) -> f64 {
         self.mem_total_mib
     }
 
-    /// Memory in use or promised, in MiB.
+    /// Returns the memory that is in use or reserved, in MiB.
     #[must_use]
     pub fn mem_used_mib(&self) -> f64 {
         self.mem_used_mib
     }
 
-    /// The part of the memory that is in use or promised; above 1 the node swaps.
+    /// Returns the fraction of the memory that is in use or reserved. Above 1 the node swaps.
     #[must_use]
     pub fn memory_share(&self) -> f64 {
         self.mem_used_mib / self.mem_total_mib
     }
 
-    /// Seconds that one CPU-second of reference work takes here.
+    /// Returns the seconds that one CPU-second of reference work takes on this node.
     #[must_use]
     pub fn stretch(&self) -> f64 {
         (self.demand / self.cores).max(1.0) / (self.speed * theta(self.memory_share()))
     }
 
-    /// By how much an arrival delays all who are here, in seconds per second.
+    /// Returns the total delay that a new process would cause the node's processes, in seconds per second.
     #[must_use]
     pub fn delay_of_arrival(&self, demand: f64, mem_mib: f64) -> f64 {
         self.demand * (self.with(demand, mem_mib).stretch() / self.stretch() - 1.0)
     }
 
-    /// By how much a departure relieves all others, in seconds per second.
+    /// Returns the total time that the remaining processes would gain if one left, in seconds per second.
     #[must_use]
     pub fn relief_of_departure(&self, demand: f64, mem_mib: f64) -> f64 {
         let after = self.with(-demand, -mem_mib);
@@ -164,27 +165,27 @@ impl NodeLoad {
     }
 }
 
-/// What is left of a node's speed when this part of its memory is in use: all of it until shortly before the memory is
-/// full, then less and less.
+/// Returns the fraction of its speed that a node keeps at the given memory usage: 1 until memory is almost full, then
+/// falling as it swaps.
 #[must_use]
 pub fn theta(memory_share: f64) -> f64 {
     let over = memory_share - THETA_KNEE;
     if over <= 0.0 { 1.0 } else { (1.0 / (1.0 + THETA_SLOPE * over)).max(THETA_MIN) }
 }
 
-/// Part of the memory from which on a node slows down.
+/// Memory usage above which a node slows down.
 const THETA_KNEE: f64 = 0.97;
 
-/// How quickly: at 10 % more it has a quarter of its speed.
+/// Steepness of the slowdown: 10 % above the knee, a node has a quarter of its speed.
 const THETA_SLOPE: f64 = 30.0;
 
-/// What a node that only swaps still does.
+/// Fraction of its speed that a thrashing node keeps.
 const THETA_MIN: f64 = 0.03;
 
-/// Part by which the speeds of two machines of one kind may differ when each measures its own.
+/// Relative difference up to which the measured speeds of two nodes count as equal.
 const SPEED_ERROR: f64 = 0.15;
 
-/// Relief counts no more than this, so that one hopeless node does not outweigh every other concern.
+/// Upper bound on the relief from a departure, so that one thrashing node does not outweigh everything else.
 const RELIEF_MAX: f64 = 5.0;
 
 #[cfg(test)]

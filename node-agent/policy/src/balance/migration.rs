@@ -1,8 +1,8 @@
-//! Which process is worth moving, and where to.
+//! Decides which running process is worth migrating, and to which node.
 //!
-//! The remaining life of a process is not known, but half of the processes that have used t CPU-seconds use t more. So
-//! a move is worth the difference that the target makes to that long a life, less the freeze, less a price for the
-//! target's last free processors, and with what it means for all others at both nodes.
+//! A process's remaining lifetime is unknown, but half of the processes that have used t CPU-seconds use at least t
+//! more. The benefit of a migration is the time that the target saves on that much work, minus the freeze, minus a
+//! penalty for the target's last free cores, plus the net effect on the other processes of both nodes.
 
 use std::time::Duration;
 
@@ -13,58 +13,58 @@ use super::load::{NodeLoad, NodeNumber};
 use super::ties::{Distance, Ties};
 use super::tunables::Tunables;
 
-/// A process that runs here.
+/// A process on this node that is a candidate for migration.
 #[derive(Clone, Copy, Debug)]
 pub struct Process<'a> {
-    /// The caller's number for it.
+    /// Caller-assigned ID of the process.
     pub number: u64,
-    /// Processors it asks for.
+    /// CPU demand, in cores.
     pub demand: f64,
-    /// CPU-seconds it has used, of the reference's speed.
+    /// CPU-seconds used so far, at the reference speed.
     pub age_s: f64,
-    /// Its memory, in MiB.
+    /// Memory size, in MiB.
     pub mem_mib: f64,
-    /// How much of it changes, in MiB/s.
+    /// Rate at which the process dirties memory, in MiB/s.
     pub dirty_mib_s: f64,
-    /// Home and peers.
+    /// The process's home and communication peers.
     pub ties: Ties<'a>,
-    /// Where it has been.
+    /// The process's recent migrations.
     pub journey: &'a Journey,
-    /// False if it is pinned, frozen, on its way, or cannot be moved.
+    /// False if the process is pinned, frozen, already migrating, or cannot migrate.
     pub movable: bool,
 }
 
-/// A move to ask a target about.
+/// A candidate migration, which the target still has to accept.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Proposal {
-    /// The process.
+    /// Caller-assigned ID of the process.
     pub process: u64,
-    /// The reason for moving it.
+    /// Reason for the migration.
     pub cause: Cause,
-    /// The target as it is known here.
+    /// Load of the target, as known to this node.
     pub there: NodeLoad,
-    /// What the move would bring.
+    /// Estimated benefit and cost.
     pub estimate: Estimate,
 }
 
-/// What the policy looks at besides the node and its processes.
+/// Inputs to the ranking other than the local node and its processes.
 #[derive(Debug)]
 pub struct Surroundings<'a, D> {
-    /// The freshest of the other nodes.
+    /// Loads of the other nodes with the most recent gossip entries.
     pub window: &'a [NodeLoad],
-    /// Home and peers' nodes as they are now, whether they are in the window or not.
+    /// Loads of the processes' homes and of their peers' nodes, whether or not they are in `window`.
     pub known: &'a [NodeLoad],
-    /// How far nodes are.
+    /// Round-trip times between nodes.
     pub distance: &'a D,
-    /// The time.
+    /// Current time.
     pub now: Duration,
-    /// Gain that a move needs, in seconds, with the brake.
+    /// Minimum benefit for a migration, in seconds, after applying the churn brake.
     pub benefit_min_s: f64,
-    /// The constants.
+    /// Policy parameters.
     pub tunables: &'a Tunables,
 }
 
-/// What it would bring to move `process` from `here`, where it counts, to `there`, where it does not.
+/// Estimates the migration of `process` from `source`, whose load includes it, to `target`, whose load does not.
 #[must_use]
 pub fn estimate(
     process: &Process<'_>,
@@ -81,7 +81,8 @@ pub fn estimate(
     let there_s = remaining_s * after.stretch() * process.ties.slowdown_at(there.node, distance);
     let relief = here.relief_of_departure(demand, mem_mib);
     let delay = there.delay_of_arrival(demand, mem_mib);
-    // A process that lives by calls comes home when it fares better there itself: home owes it that.
+    // A process dominated by forwarded calls returns home whenever that is better for itself, whatever it costs the
+    // processes there.
     let homeward = there.node == process.ties.home && process.ties.lives_by_calls(here.node, distance);
     let weight = if homeward { 0.0 } else { 1.0 };
     let others_s = tunables.lambda * (here_s * relief - weight * there_s * delay);
@@ -90,7 +91,7 @@ pub fn estimate(
     let (freeze_s, transfer_s, cost_s) = cost(process, tunables);
     let discount = |node: &NodeLoad| node.speed().powf(1.0 - tunables.eta);
     let benefit_s = here_s * discount(here) - there_s * discount(there) - price_s - freeze_s + others_s;
-    // What all of them take here is known no better than by this.
+    // Margin for the measurement error in the run times on the source.
     let error_s = tunables.error * here_s * (1.0 + tunables.lambda * relief);
     let threshold_s = benefit_min_s + tunables.cost_factor * cost_s + error_s;
     Estimate {
@@ -107,7 +108,7 @@ pub fn estimate(
     }
 }
 
-/// CPU-seconds that half of the processes of this age exceed.
+/// Returns the median remaining CPU-seconds of processes of this age.
 #[must_use]
 pub fn remaining_s(age_s: f64, tunables: &Tunables) -> f64 {
     let median =
@@ -115,7 +116,7 @@ pub fn remaining_s(age_s: f64, tunables: &Tunables) -> f64 {
     (age_s * median).clamp(tunables.remaining_s.0, tunables.remaining_s.1)
 }
 
-/// Freeze, transfer and cost of a move, in seconds.
+/// Returns the freeze time, transfer time and total cost of a migration, in seconds.
 fn cost(process: &Process<'_>, tunables: &Tunables) -> (f64, f64, f64) {
     let Process { mem_mib, dirty_mib_s, .. } = *process;
     let bandwidth = tunables.bandwidth_mib_s;
@@ -125,12 +126,13 @@ fn cost(process: &Process<'_>, tunables: &Tunables) -> (f64, f64, f64) {
         let freeze_s = tunables.freeze_s + (dirty_mib_s * round_s).min(mem_mib) / bandwidth;
         (freeze_s, transfer_s, freeze_s + tunables.transfer_weight * transfer_s)
     } else {
-        // Rounds would not make it less: the whole transfer counts, as if the program waited for it.
+        // Pre-copy would not converge, so count the whole transfer as if the process were frozen for it.
         (tunables.freeze_s, transfer_s, tunables.freeze_s + transfer_s)
     }
 }
 
-/// The moves to ask for, best first, at most [`Tunables::tries`]. `here` counts all of `processes`.
+/// Returns up to [`Tunables::max_attempts`] candidate migrations, best first. The load `source` must include all of
+/// `processes`.
 #[must_use]
 pub fn rank<D: Distance>(
     here: &NodeLoad,
@@ -139,7 +141,7 @@ pub fn rank<D: Distance>(
 ) -> Vec<Proposal> {
     let tunables = around.tunables;
     let open = |node: &NodeLoad| node.doors.open() && node.node != here.node;
-    // The best that any node of the window could do for a CPU-second.
+    // Lower bound on the time that any node in the window needs for one CPU-second.
     let discounted = |node: &NodeLoad| node.stretch() * node.speed().powf(1.0 - tunables.eta);
     let window_best = around.window.iter().filter(|node| open(node)).map(discounted);
     let window_best = window_best.fold(f64::INFINITY, f64::min);
@@ -203,12 +205,12 @@ fn consider<D: Distance>(
     }
 }
 
-/// The target's answer to a process that wants to come for its benefit: it reckons with its own load, and with that of
-/// the source as the source told it.
+/// Decides at the target whether to accept a load-balancing migration, and reserves capacity if so. Uses the target's
+/// actual load and the load that the source reported.
 ///
 /// # Errors
-/// Why the target does not take it.
-#[expect(clippy::too_many_arguments, reason = "both sides' numbers, and where they come from")]
+/// Returns the reason if the target refuses.
+#[expect(clippy::too_many_arguments, reason = "needs the figures of both nodes")]
 pub fn answer(
     desk: &mut Desk,
     claim: &Claim,
@@ -227,14 +229,14 @@ pub fn answer(
     Ok(confirmed)
 }
 
-/// Whether two peers that would both move may: the one with less memory goes, and of two that are alike the one with
-/// the larger number, so that they never pass each other.
+/// Returns whether a process should stay and let its peer migrate instead, so that the two never swap nodes. The one
+/// with less memory migrates; on a tie, the one with the larger ID.
 #[must_use]
 pub fn yields_to_peer(mine: (f64, u64), peer: (f64, u64), peer_on_its_way: bool) -> bool {
     peer_on_its_way || mine.0 > peer.0 || (mine.0 == peer.0 && mine.1 < peer.1)
 }
 
-/// Candidates of one process that are no accident: where it came from and whom it talks to.
+/// Returns the nodes that are always candidates for these processes: their homes and the nodes of their peers.
 #[must_use]
 pub fn tied_nodes(processes: &[Process<'_>]) -> Vec<NodeNumber> {
     let mut nodes: Vec<_> = processes.iter().flat_map(|process| process.ties.nodes()).collect();
@@ -243,8 +245,8 @@ pub fn tied_nodes(processes: &[Process<'_>]) -> Vec<NodeNumber> {
     nodes
 }
 
-/// What pre-copy sends for each byte of memory, since some pages are sent again. Measured in the lab.
+/// Bytes that pre-copy sends per byte of memory, because dirtied pages are sent again. Measured in the lab.
 const PRE_COPY_FACTOR: f64 = 1.15;
 
-/// Pre-copy comes to an end below this part of the bandwidth.
+/// Pre-copy converges if the dirty rate is below this fraction of the bandwidth.
 const PRE_COPY_BELOW: f64 = 0.5;

@@ -1,54 +1,54 @@
-//! Which process runs where: the policy, as pure functions and small state machines.
+//! The load-balancing policy, which decides where each process runs, as pure functions and small state machines.
 //!
-//! Nothing here reads a clock, a socket or a random device: time is a [`Duration`](std::time::Duration) on the caller's
-//! monotonic clock, what is known of nodes and processes is handed in, and so is every random number. Agents and the
-//! simulator of `cluster-tests` run this very code.
+//! Nothing here reads a clock, a socket or a random device. The caller supplies the time as a
+//! [`Duration`](std::time::Duration) on its monotonic clock, the loads of nodes and processes, and the random number
+//! generator. Agents and the simulator in `cluster-tests` run the same code.
 //!
 //! ```text
-//!   a program starts     placement::rank ──▶ ask the best target ──▶ desk: its true load ──▶ taken, or the search goes on
-//!   every half second    migration::rank ──▶        "            ──▶        "            ──▶ taken, or the next one
-//!   too little memory    usher::rank     ──▶        "            ──▶        "            ──▶        "
-//!   drain, owner         evict::Eviction ──▶ one target for each, home if there is none
+//! a program starts:  placement::rank     ──▶ ask the best target ──▶ it reserves capacity, or the search continues
+//! every half second: migration::rank     ──▶ ask the best target ──▶ it reserves capacity, or the next is asked
+//! memory pressure:   memory_relief::rank ──▶ ask the best target ──▶ it reserves capacity, or the next is asked
+//! drain or owner:    evict::Eviction     ──▶ one target for each body, or home if there is none
 //! ```
 //!
-//! A load is measured in processors: `demand` is how many processors the runnable threads of a node or of a process
-//! would keep busy, so a node with 8 processors and a demand of 12 has a *stretch* of 1.5: everything takes one and a
-//! half times as long there. Work is measured in CPU-seconds of a processor of speed 1, memory in MiB.
+//! Load is measured in cores: `demand` is the number of cores that the runnable threads of a node or process would keep
+//! busy. A node with 8 cores and a demand of 12 has a *slowdown* of 1.5: everything takes one and a half times as long
+//! there. Work is measured in CPU-seconds on a core of speed 1, memory in MiB.
 //!
-//! What no function here does: count a process twice, prefer a node because it is symmetric to do so, or move anything
-//! whose gain does not exceed the price of the move under the numbers of *both* nodes.
+//! The policy never counts a process twice, never prefers one of several equal nodes systematically, and never migrates
+//! a process for load unless the benefit exceeds the cost according to the figures of *both* nodes.
 //!
-//! # Why it decides so
+//! # Rationale
 //!
-//! | what it does | without it |
+//! | rule | what happens without it |
 //! |---|---|
-//! | It asks the target, which reckons with its own load and with what it has promised. | All who look at the same old news send their programs to the same node. |
-//! | It charges for the last free processors of a target ([`Tunables::price`]), and counts only a part of what a faster processor gains ([`Tunables::eta`]). | Programs that run for long take the best places, and those that begin, most of which are short, wait for them. |
-//! | It counts what a move means for all others at both nodes ([`Tunables::lambda`]). | One program gains what several lose. |
-//! | It counts the waits for calls home and for messages of [peers](ties). | A program that mostly calls goes where there is room, and waits there. |
-//! | It always looks at the nodes of home and peers, and at a part of all others. | The nodes where such a program would be best are rarely in that part. |
-//! | It lets a program stay for [a while](Tunables::residency), and not return for [longer](Tunables::no_return). | Programs go back and forth between loads that change with them. |
+//! | The target decides, using its actual load and its reservations. | All nodes that see the same stale gossip send their programs to the same node. |
+//! | A target's last free cores carry a penalty ([`Tunables::scarcity_penalty`]), and only part of the gain from a faster CPU counts ([`Tunables::speed_discount`]). | Long-running programs take the best nodes, and new programs, most of which are short, wait for them. |
+//! | The effect on the other processes of both nodes counts ([`Tunables::others_weight`]). | One program gains what several lose. |
+//! | The latency of forwarded calls and of messages to [peers](affinity) counts. | A syscall-heavy program migrates to an idle node and spends its time there waiting. |
+//! | The nodes of home and of peers are always considered, along with a sample of the others. | The best nodes for such a program are rarely in the sample. |
+//! | A program stays for [a minimum time](Tunables::min_residency), and does not return for [a longer one](Tunables::no_return_period). | Programs bounce between nodes, because each migration changes the loads. |
 //!
-//! Agents do not see who talks to whom, so only the simulator tells of peers.
+//! Agents do not see which processes communicate, so only the simulator supplies peers.
 //!
-//! # What always holds
+//! # Invariants
 //!
-//! Tests have these numbers in their names; those that need a cluster in motion run in the simulator of `cluster-tests`.
+//! Test names carry these numbers. Tests that need a running cluster use the simulator in `cluster-tests`.
 //!
 //! | | |
 //! |---|---|
-//! | I1 | A process returns within a minute to a node that it left only for a reason stronger than load. |
-//! | I2 | It moves by load once per stay. |
-//! | I3 | Loads that do not change come to rest, also with old news and processors of different speed. |
-//! | I4 | The target alone promises room, and never more memory than it may give. |
-//! | I5 | Nothing moves by load without a gain under the target's own numbers. |
-//! | I6 | Of a herd that comes at once, as many are let in as there are slots. |
-//! | I7 | After a drain or the owner's return nobody comes, and whoever is there leaves, goes home or stands still. |
-//! | I11 | A message of gossip fits one datagram, and nothing makes an entry younger but a newer one. |
-//! | I12 | The same input and the same seed make the same decision; figures that cannot be are refused. |
-//! | I13 | More load never attracts, more memory to move is never better, and more calls never drive a process from home. |
-//! | I14 | A program that calls home all the time ends there, unless home is crowded. |
-//! | I16 | Among simulated nodes programs fare nearly as well as on one shared machine. |
+//! | I1 | A process does not return within a minute to a node that it left, except for a reason stronger than CPU load. |
+//! | I2 | A process migrates for load at most once per minimum residency. |
+//! | I3 | Under constant load migrations stop, even with stale gossip and CPUs of different speeds. |
+//! | I4 | Only the target reserves capacity, and never more memory than its limit allows. |
+//! | I5 | No process migrates for load unless it gains according to the target's own figures. |
+//! | I6 | Of many simultaneous requests, a target admits only as many as it has slots. |
+//! | I7 | A node that is draining or in use by its owner accepts no process, and those on it leave, go home or are frozen. |
+//! | I11 | A gossip message fits in one datagram, and an entry's age decreases only when a newer entry replaces it. |
+//! | I12 | The same input and seed give the same decision; invalid figures are rejected. |
+//! | I13 | More load never makes a node more attractive, more memory never makes a migration better, and more calls never drive a process away from home. |
+//! | I14 | A syscall-heavy program ends up at home, unless home is overloaded. |
+//! | I16 | On simulated nodes, programs run nearly as fast as on one shared machine. |
 
 pub mod brake;
 pub mod decision;

@@ -1,4 +1,4 @@
-//! Whether the owner of a machine is at work.
+//! Detects whether the owner of a machine is using it.
 //!
 //! ```text
 //!            input, sustained own load, or `reclaim`
@@ -7,25 +7,25 @@
 //!      └─────────────────── 60 s of nothing ─────────────┘
 //! ```
 //!
-//! Who wants his machine back does so until he has it, but guests that have nowhere to go get their share again some time
-//! after he has left.
+//! The node stays reclaimed while guest processes are still leaving. Those that have nowhere to go get their CPU share
+//! back some time after the owner's last activity.
 
 use std::time::Duration;
 
-/// What an agent sees of the owner.
+/// Signs of owner activity that the agent has observed.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Signs {
-    /// Time since the last input at a console or terminal, if there ever was one.
+    /// Time since the last input on a console or terminal, if there was any.
     pub idle: Option<Duration>,
-    /// Processors that the processes of the configured users take.
+    /// CPU used by the processes of the configured users, in cores.
     pub demand: f64,
-    /// The owner said so.
+    /// Whether the owner explicitly reclaimed the machine.
     pub reclaim: bool,
-    /// Guests are still leaving for him.
+    /// Whether guest processes are still being evicted for the owner.
     pub leave: bool,
 }
 
-/// The owner as this node knows him.
+/// Tracks whether the owner is active.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Owner {
     busy_since: Option<Duration>,
@@ -33,11 +33,11 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Takes note of the signs; true while the owner is at work.
+    /// Updates the state from `activity`, and returns whether the owner is active.
     pub fn step(&mut self, signs: Signs, now: Duration) -> bool {
         self.busy_since = (signs.demand > DEMAND).then(|| self.busy_since.unwrap_or(now));
         let busy = self.busy_since.is_some_and(|since| now.saturating_sub(since) >= SUSTAINED);
-        // The clock may have begun after the last input.
+        // The last input may predate the origin of the monotonic clock.
         let input = signs.idle.filter(|idle| *idle < REOPEN).map(|idle| now.saturating_sub(idle));
         if busy || signs.reclaim {
             self.last_sign = Some(now);
@@ -49,16 +49,17 @@ impl Owner {
     }
 }
 
-/// Processors: less is background work.
+/// Minimum CPU use, in cores, that counts as owner activity rather than background work.
 const DEMAND: f64 = 0.3;
 
-/// For how long the owner's processes must be busy.
+/// Time for which the owner's processes must be busy to count as activity.
 const SUSTAINED: Duration = Duration::from_secs(10);
 
-/// A node takes guests again after so much silence: owners that have just left come back (Sprite).
+/// Inactivity after which a node accepts guest processes again. Owners who have just left often return (a finding of
+/// Sprite).
 const REOPEN: Duration = Duration::from_secs(60);
 
-/// After so much silence whoever is still there stays.
+/// Inactivity after which the eviction is abandoned and the remaining guest processes may stay.
 pub const LEAVE_MAX: Duration = Duration::from_secs(600);
 
 #[cfg(test)]
@@ -82,7 +83,7 @@ mod tests {
         assert!(!owner.step(busy, seconds(5009)));
         assert!(owner.step(busy, seconds(5010)));
         assert!(!owner.step(Signs::default(), seconds(5071)));
-        assert!(!owner.step(busy, seconds(5072)), "a new start");
+        assert!(!owner.step(busy, seconds(5072)), "the busy period must start over");
     }
 
     #[test]

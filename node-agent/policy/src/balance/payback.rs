@@ -1,16 +1,16 @@
-//! Whether a process will run long enough to repay what its migration costs its home.
+//! Decides whether a process will run long enough to repay the CPU time that its migration costs its home.
 //!
-//! A crowded home's CPU is the limit of a build or a script: home captures and sends the memory, and then executes every
-//! forwarded call. A short process that leaves can therefore cost home more than finishing it there.
+//! The CPU of an overloaded home is the bottleneck of a build or a script: home captures and sends the memory, and then
+//! executes every forwarded call. Migrating a short process can therefore cost home more than finishing it there.
 
 use super::tunables::Tunables;
 
-/// A process at its home, with its sharers.
+/// A process at its home, together with the processes that share its memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Candidate {
-    /// CPU-seconds that it has used.
+    /// CPU-seconds used so far.
     pub age_s: f64,
-    /// CPU-seconds that it has wanted, whether it ran or waited for a core.
+    /// CPU-seconds demanded so far, whether the process ran or waited for a core.
     pub wanted_s: f64,
     /// Resident memory, in MiB.
     pub mem_mib: f64,
@@ -37,9 +37,9 @@ fn remaining_s(candidate: &Candidate, earlier_s: &[f64]) -> f64 {
     longer.sort_by(f64::total_cmp);
     match longer.get(longer.len() / 2) {
         Some(median_s) => median_s - age_s,
-        // Runs are sampled, so each was a little longer than recorded.
+        // Run lengths are sampled, so each run was a little longer than recorded.
         None if earlier_s.iter().any(|run_s| 2.0 * run_s > age_s) => age_s,
-        // On a crowded node no process gets old, so part of its waiting counts as age.
+        // On an overloaded node processes accumulate little CPU time, so part of their waiting counts as age.
         None => age_s.max(wanted_s / WANTED_PER_AGE),
     }
 }
@@ -47,7 +47,7 @@ fn remaining_s(candidate: &Candidate, earlier_s: &[f64]) -> f64 {
 /// CPU-seconds that home spends on executing one forwarded call.
 pub const CALL_S: f64 = 50e-6;
 
-/// CPU-seconds that a process must have wanted to count as having used one.
+/// CPU-seconds of demand that count as one CPU-second of age.
 pub const WANTED_PER_AGE: f64 = 4.0;
 
 /// CPU-seconds that any migration costs home.
@@ -58,7 +58,7 @@ const SMALL_MIB_S: f64 = 0.005;
 
 const SMALL_MIB: f64 = 32.0;
 
-/// The remaining work must be this many times the cost.
+/// Minimum ratio of the remaining work to the cost of the migration.
 const FACTOR: f64 = 3.0;
 
 #[cfg(test)]
@@ -78,9 +78,9 @@ mod tests {
         assert!(!goes(COMPILER, &[0.2, 0.1, 0.3]));
         assert!(
             !goes(Candidate { wanted_s: 60.0, ..COMPILER }, &[0.04, 0.03, 0.04]),
-            "however long it has waited"
+            "time spent waiting must not outweigh short earlier runs"
         );
-        assert!(!goes(Candidate { age_s: 4.8, ..COMPILER }, &[5.0, 5.1, 4.9]), "it is about to end");
+        assert!(!goes(Candidate { age_s: 4.8, ..COMPILER }, &[5.0, 5.1, 4.9]), "a process that is about to exit must stay");
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! Where a program starts.
+//! Initial placement: chooses the node on which a new program runs.
 //!
-//! The cost of a node is the time a CPU-second of the program would take there, with the waits for its home, and what
-//! the program would cost those who are there. What it is worth to know the target's true load, and to be refused by
-//! it, is more than anything this formula could be improved by.
+//! The cost of a node is the time that one CPU-second of the program would take there, including waits for forwarded
+//! calls, plus the delay to the processes already there. Asking the target for its actual load, and letting it refuse,
+//! gains more than any refinement of this formula could.
 
 use super::decision::{Cause, Decision, Estimate, Side, Verdict};
 use super::desk::{Claim, Desk, Refusal};
@@ -14,26 +14,26 @@ use super::tunables::Tunables;
 /// A program about to start.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Program<'a> {
-    /// Processors it will ask for, mostly 1.
+    /// Expected CPU demand in cores, usually 1.
     pub demand: f64,
-    /// Memory it will need, in MiB: from its profile, else a guess.
+    /// Expected memory in MiB, from the program's profile or else a default.
     pub mem_mib: f64,
-    /// Home and peers, as far as they are known.
+    /// The program's home and communication peers, as far as they are known.
     pub ties: Ties<'a>,
 }
 
-/// A node that the program could start at.
+/// A candidate node for a new program.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Offer {
-    /// The node as it is known here, without the program.
+    /// Load of the node as known here, without the program.
     pub node: NodeLoad,
-    /// What it would cost there.
+    /// Cost of running the program on that node.
     pub cost: f64,
-    /// What it costs at home.
+    /// Cost of running the program at home.
     pub at_home: f64,
 }
 
-/// The cost of `node` for the program, in seconds for each CPU-second.
+/// Returns the cost of running the program on `node`, in seconds per CPU-second.
 #[must_use]
 pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &impl Distance, tunables: &Tunables) -> f64 {
     let after = node.with(program.demand, program.mem_mib);
@@ -43,10 +43,10 @@ pub fn cost(program: &Program<'_>, node: &NodeLoad, distance: &impl Distance, tu
     after.stretch() * (program.ties.slowdown_at(node.node, distance) + others) + crowded + start
 }
 
-/// The nodes to ask, best first, at most [`Tunables::tries`] of them. None: the program starts at home.
+/// Returns up to [`Tunables::max_attempts`] nodes to ask, best first. If there are none, the program starts at home.
 ///
-/// Among nodes that are as good as the best, chance decides, so that not all who start something at the same time go
-/// to the same node.
+/// Ties for the best node are broken at random, so that nodes that start programs at the same time do not all choose
+/// the same target.
 #[must_use]
 pub fn rank(
     program: &Program<'_>,
@@ -76,7 +76,7 @@ pub fn rank(
             offers.truncate(tunables.tries);
         }
     }
-    // Reservoir over those within 1 % of the best: each has the same chance to be asked first.
+    // Reservoir-sample the nodes within 1 % of the best, so that each is equally likely to be asked first.
     if let Some(best) = offers.first().map(|best| best.cost) {
         let mut chosen = None;
         for node in candidates.iter().filter(|node| node.doors.open() && node.node != home.node) {
@@ -100,11 +100,11 @@ pub fn rank(
     offers
 }
 
-/// The target's answer to a program that wants to start there, under its true numbers: it may cost no more than
-/// `cost_max`.
+/// Decides at the target whether to accept a new program, and reserves capacity if so. At the target's actual load the
+/// cost must not exceed `cost_max`.
 ///
 /// # Errors
-/// Why the target does not take it.
+/// Returns the reason if the target refuses.
 pub fn answer(
     desk: &mut Desk,
     claim: &Claim,
@@ -119,13 +119,14 @@ pub fn answer(
     })
 }
 
-/// What a node may cost for a program that costs `at_home` at home and has to gain `benefit_min_s` by leaving it.
+/// Returns the highest acceptable cost for a program that costs `home_cost` at home and must gain `benefit_min_s` by
+/// leaving.
 #[must_use]
 pub fn cost_max(at_home: f64, benefit_min_s: f64) -> f64 {
     (ACCEPT_BELOW_HOME * at_home).min(at_home - benefit_min_s)
 }
 
-/// What a start elsewhere brings for each CPU-second, by the costs of home and of that node.
+/// Returns the benefit per CPU-second of starting on another node, given the costs of home and of that node.
 #[must_use]
 pub fn estimate(at_home: f64, there: f64) -> Estimate {
     Estimate {
@@ -137,7 +138,7 @@ pub fn estimate(at_home: f64, there: f64) -> Estimate {
     }
 }
 
-/// What `events` shows of a placement: `here` is home.
+/// Returns the placement as a [`Decision`] for `homing events`, with home as the source.
 #[must_use]
 pub fn decision(process: u64, home: &NodeLoad, offer: Option<&Offer>, verdict: Verdict) -> Decision {
     let there = offer.map_or(home, |offer| &offer.node);
@@ -154,21 +155,21 @@ pub fn decision(process: u64, home: &NodeLoad, offer: Option<&Offer>, verdict: V
     }
 }
 
-/// What the others lose counts no more than this for a program that may end at once.
+/// Upper bound on the delay to other processes that counts, because the new program may exit at once.
 const OTHERS_MAX: f64 = 3.0;
 
-/// What the others lose, by what the program gains: most programs are short, but most of those that are met at a node are
-/// long, and a second is less to them. Measured: with 1 the mean slowdown of the reference workload is 7 % higher, with
-/// 0.3 long programs take 4 % longer.
+/// Weight of the delay to other processes, relative to the program's own time. Most new programs are short, but most of
+/// those already running are long, and a second matters less to them. Tuned on the reference workload: a higher weight
+/// raises the mean slowdown, a lower one delays long programs.
 const OTHERS_WEIGHT: f64 = 0.4;
 
-/// Cost of each part of the memory above [`Tunables::memory_soft`].
+/// Cost per unit of memory usage above [`Tunables::memory_soft`].
 const MEMORY_WEIGHT: f64 = 50.0;
 
-/// Nodes whose cost is at most this many times the best are as good.
+/// Nodes whose cost is at most this multiple of the best cost count as tied.
 const AS_GOOD: f64 = 1.01;
 
-/// The target takes no program that costs more there than this part of what it costs at home.
+/// A target accepts a program only if it costs at most this fraction of its cost at home.
 const ACCEPT_BELOW_HOME: f64 = 0.97;
 
 #[cfg(test)]
@@ -198,7 +199,7 @@ mod tests {
     #[test]
     fn a_program_that_calls_home_all_the_time_stays_there() {
         assert!(asked(4.0, 20_000.0, &[node(1, 0.0)]).is_empty());
-        assert_eq!(asked(12.0, 20_000.0, &[node(1, 0.0)]), [1], "unless waiting for home is worse");
+        assert_eq!(asked(12.0, 20_000.0, &[node(1, 0.0)]), [1], "a heavily overloaded home must be worse than forwarding calls");
     }
 
     #[test]

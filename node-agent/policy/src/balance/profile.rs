@@ -1,39 +1,40 @@
-//! What earlier runs of a program tell of the next one.
+//! Program profiles: predicts the resource usage of a program's next run from its earlier runs.
 
 use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 
-/// One run that has ended.
+/// Resource usage of one finished run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Run {
-    /// CPU-seconds of the reference's speed.
+    /// CPU-seconds used, at the reference speed.
     pub cpu_s: f64,
     /// System calls that were or would have been forwarded home, per CPU-second.
     pub calls_per_cpu_s: f64,
-    /// The most memory it had, in MiB.
+    /// Peak memory, in MiB.
     pub mem_mib: f64,
 }
 
-/// What to expect of the next run.
+/// Predicted resource usage of the next run.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Expectation {
-    /// Half of the runs had more.
+    /// Median rate of forwarded calls in recent runs, per CPU-second.
     pub calls_per_cpu_s: f64,
-    /// A quarter of the runs had more, in MiB.
+    /// 75th percentile of the peak memory in recent runs, in MiB.
     pub mem_mib: f64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Profile {
     runs: u64,
-    /// Runs by lifetime: the first counts those below 1/16 CPU-second, each further one twice as long.
+    /// Histogram of run lengths. The first bucket ends at 1/16 CPU-second, and each further bound is twice the previous
+    /// one.
     lifetimes: Vec<u32>,
     recent: Vec<Run>,
     used: u64,
 }
 
-/// The programs that this home has run, by executable and name: part of the agent's state, saved as it is.
+/// Profiles of the programs run on this home, keyed by executable and name. Serialized as part of the agent's state.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Profiles {
     programs: HashMap<String, Profile>,
@@ -41,7 +42,7 @@ pub struct Profiles {
 }
 
 impl Profiles {
-    /// A run of the program with this key has ended. Figures that make no sense are not taken.
+    /// Records a finished run of the program `key`. A run with invalid figures is ignored.
     pub fn note(&mut self, key: &str, run: Run) {
         let figures = [run.cpu_s, run.calls_per_cpu_s, run.mem_mib];
         if key.len() > KEY_BYTES_MAX || figures.iter().any(|figure| !figure.is_finite() || *figure < 0.0) {
@@ -63,11 +64,11 @@ impl Profiles {
         profile.recent.push(run);
     }
 
-    /// What the next run of this program will be like; `None` until enough of them are known.
+    /// Predicts the next run of a program. Returns `None` until enough runs are known.
     #[must_use]
     pub fn expect(&self, key: &str) -> Option<Expectation> {
         let profile = self.programs.get(key).filter(|profile| profile.runs >= RUNS_MIN)?;
-        // A short run shows how the program starts, not what it does.
+        // A short run shows only the program's startup, not its steady state.
         let runs = || profile.recent.iter().filter(|run| run.cpu_s >= TYPICAL_AFTER_S);
         let mut calls: Vec<f64> = runs().map(|run| run.calls_per_cpu_s).collect();
         let mut memory: Vec<f64> = runs().map(|run| run.mem_mib).collect();
@@ -84,7 +85,7 @@ impl Profiles {
         profile.iter().flat_map(|profile| &profile.recent).map(|run| run.cpu_s).collect()
     }
 
-    /// Runs of this program by lifetime, for those who want to see them.
+    /// Returns the histogram of this program's run lengths, for display.
     #[must_use]
     pub fn lifetimes(&self, key: &str) -> &[u32] {
         self.programs.get(key).map_or(&[], |profile| &profile.lifetimes)
@@ -108,25 +109,25 @@ fn bucket(cpu_s: f64) -> usize {
     bucket
 }
 
-/// Runs before a profile is believed.
+/// Minimum number of runs before a profile is used.
 const RUNS_MIN: u64 = 3;
 
 /// CPU-seconds after which a run's calls and memory are typical of its program.
 const TYPICAL_AFTER_S: f64 = 0.5;
 
-/// Runs that it is made of: what a program was like long ago does not count.
+/// Number of recent runs kept per program; older runs do not affect the prediction.
 const RECENT: usize = 20;
 
-/// Buckets of lifetimes.
+/// Number of buckets in the run length histogram.
 const LIFETIMES: usize = 24;
 
-/// Where the first one ends, in seconds.
+/// Upper bound of the first histogram bucket, in CPU-seconds.
 const LIFETIME_FIRST_S: f64 = 0.0625;
 
-/// Programs that are remembered; the one that was not run for longest is forgotten.
+/// Maximum number of profiles. The least recently run program is evicted first.
 pub const PROGRAMS_MAX: usize = 4096;
 
-/// Longest key, in bytes.
+/// Maximum key length, in bytes.
 const KEY_BYTES_MAX: usize = 4096;
 
 #[cfg(test)]
@@ -143,7 +144,7 @@ mod tests {
         }
         assert_eq!(profiles.expect("cc"), Some(Expectation { calls_per_cpu_s: 3000.0, mem_mib: 400.0 }));
         assert_eq!(profiles.lifetimes("cc").iter().sum::<u32>(), 4);
-        assert_eq!(profiles.lifetimes("cc")[6], 4, "from 2 to 4 s");
+        assert_eq!(profiles.lifetimes("cc")[6], 4, "all runs belong in the bucket from 2 to 4 s");
     }
 
     #[test]

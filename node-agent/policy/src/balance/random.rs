@@ -1,19 +1,19 @@
-//! Chance that is handed in: the same seed makes the same choices.
+//! A seeded random number generator, so that the same seed gives the same decisions.
 
 use std::convert::Infallible;
 
-/// Numbers from a seed, by the generator splitmix64 (Steele, Lea and Flood, 2014).
+/// The SplitMix64 pseudorandom number generator (Steele, Lea and Flood, 2014).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Random(u64);
 
 impl Random {
-    /// The numbers of this seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Random {
         Random(seed)
     }
 
-    /// The next number.
+    /// Returns the next 64 random bits.
     pub fn bits(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -22,24 +22,24 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A number of [0, 1).
+    /// Returns a uniformly distributed number in [0, 1).
     pub fn unit(&mut self) -> f64 {
-        #[expect(clippy::cast_precision_loss, reason = "53 bits are what an f64 holds")]
+        #[expect(clippy::cast_precision_loss, reason = "53 bits fit exactly in an f64")]
         let bits = (self.bits() >> 11) as f64;
         bits / (1_u64 << 53) as f64
     }
 
-    /// A number below `bound`, which is not 0.
+    /// Returns a uniformly distributed number in `0..bound`.
     ///
     /// # Panics
-    /// When `bound` is 0.
+    /// Panics if `bound` is 0.
     pub fn below(&mut self, bound: usize) -> usize {
-        assert!(bound > 0, "nothing to choose from");
+        assert!(bound > 0, "bound must be positive");
         let wide = u128::from(self.bits()) * bound as u128;
         usize::try_from(wide >> 64).unwrap_or(0)
     }
 
-    /// Puts `count` elements at the front of `all`, each with the same chance.
+    /// Moves `count` elements, chosen uniformly at random, to the front of `items`.
     pub fn draw<T>(&mut self, all: &mut [T], count: usize) {
         for place in 0..count.min(all.len()) {
             let other = place + self.below(all.len() - place);
@@ -48,7 +48,7 @@ impl Random {
     }
 }
 
-/// For crates that want their chance handed in, too.
+/// Lets crates that take a `rand_core` generator use this one.
 impl rand_core::TryRng for Random {
     type Error = Infallible;
 

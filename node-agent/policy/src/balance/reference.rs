@@ -1,8 +1,9 @@
-//! What a processor of speed 1 is: one that does this piece of work in 700 µs.
+//! The CPU benchmark that defines speed 1: the reference CPU runs it in 700 µs.
 
 use std::time::Duration;
 
-/// A piece of work as programs have it: arithmetic whose every step needs a word of memory that the last one has found.
+/// A benchmark that resembles real programs: arithmetic in which each step loads a word whose address depends on the
+/// previous step.
 #[derive(Clone, Debug)]
 pub struct Sample {
     memory: Vec<u64>,
@@ -15,7 +16,7 @@ impl Default for Sample {
 }
 
 impl Sample {
-    /// Does the work once. The result means nothing; it is there so that the work is not left out.
+    /// Runs the benchmark once. The result is meaningless; it only keeps the work from being optimized away.
     pub fn run(&mut self) -> u64 {
         let mut value = ODD;
         for _ in 0..STEPS {
@@ -27,29 +28,29 @@ impl Sample {
     }
 }
 
-/// The speed of a processor that takes so much time for a [`Sample`], in steps of a tenth of itself: of two machines
-/// that are alike none shall seem faster.
+/// Returns the speed of a CPU that runs the [`Benchmark`] in `time`, rounded to steps of about 10 % so that identical
+/// machines get the same speed.
 #[must_use]
 pub fn speed(time: Duration) -> f64 {
     let speed = REFERENCE.as_secs_f64() / time.as_secs_f64().max(f64::EPSILON);
     ((speed.ln() / STEP).round() * STEP).exp().clamp(SPEED.0, SPEED.1)
 }
 
-/// How long a processor of speed 1 takes: one of a server of 2023 at 2.6 GHz, measured.
+/// Benchmark time on a CPU of speed 1, which is a 2.6 GHz server CPU from 2023.
 const REFERENCE: Duration = Duration::from_micros(700);
 
-/// The slowest and the fastest that is believed.
+/// Range to which measured speeds are clamped.
 pub const SPEED: (f64, f64) = (0.05, 20.0);
 
-/// Between two speeds that are told apart, as the logarithm of their ratio.
+/// Rounding step for speeds, as the logarithm of the ratio between adjacent speeds.
 const STEP: f64 = 0.1;
 
 const STEPS: u32 = 100_000;
 
-/// 1 MiB: more than the nearest cache, less than all of them.
+/// Working set of 1 MiB: larger than the L1 cache, smaller than the last-level cache.
 const MEMORY_WORDS: u64 = 1 << 17;
 
-/// An odd number without a pattern: the golden ratio in 64 bits.
+/// An odd multiplier with well-mixed bits: the golden ratio in 64 bits.
 const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! What was sent to a node since it last told its load: without it, all programs of one moment would go to the same
-//! node.
+//! Tracks the load sent to each node since its last load report. Without this, all programs that start at the same
+//! moment would go to the same node.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ struct Sent {
     at: Duration,
 }
 
-/// A node's own recent sends.
+/// The load that this node has recently sent to other nodes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Sends {
     sent: Vec<Sent>,
 }
 
 impl Sends {
-    /// A process or program goes to `to`.
+    /// Records that a process or a new program was sent to node `to`.
     pub fn note(&mut self, to: NodeNumber, demand: f64, mem_mib: f64, now: Duration) {
         self.sent.retain(|sent| now.saturating_sub(sent.at) < KEPT);
         if self.sent.len() == SENT_MAX {
@@ -29,7 +29,7 @@ impl Sends {
         self.sent.push(Sent { to, demand, mem_mib, at: now });
     }
 
-    /// The load of a node as it was `age` ago, with what was sent there since.
+    /// Returns `load`, which was reported `age` ago, plus the load sent to that node since then.
     #[must_use]
     pub fn correct(&self, load: &NodeLoad, age: Duration, now: Duration) -> NodeLoad {
         let seen_at = now.saturating_sub(age);
@@ -38,10 +38,10 @@ impl Sends {
     }
 }
 
-/// Longer than any entry of the gossip is kept.
+/// Time for which a record is kept; no gossip entry lives longer.
 const KEPT: Duration = Duration::from_secs(30);
 
-/// Sends that are remembered; the oldest is forgotten.
+/// Maximum number of records; the oldest is dropped first.
 const SENT_MAX: usize = 256;
 
 #[cfg(test)]

@@ -1,16 +1,16 @@
-//! What holds a process where its home and those it talks to are.
+//! A process's affinity to its home and to the nodes of the processes with which it communicates.
 
 use serde::{Deserialize, Serialize};
 
 use super::load::NodeNumber;
 
-/// How far nodes are from each other.
+/// Network distance between nodes.
 pub trait Distance {
-    /// The measured round trip between two nodes, in seconds.
+    /// Returns the measured round-trip time between two nodes, in seconds.
     fn rtt_s(&self, a: NodeNumber, b: NodeNumber) -> f64;
 }
 
-/// All nodes are as far from each other.
+/// A [`Distance`] with the same round-trip time, in seconds, between all nodes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct SameDistance(pub f64);
 
@@ -20,34 +20,35 @@ impl Distance for SameDistance {
     }
 }
 
-/// A process that a process exchanges messages with.
+/// Another process with which a process exchanges messages.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Peer {
-    /// Where it is.
+    /// Node on which the peer runs.
     pub node: NodeNumber,
     /// Messages per CPU-second.
     pub messages_per_cpu_s: f64,
 }
 
-/// Home and peers of one process.
+/// The home and the communication peers of one process.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Ties<'a> {
     /// The home node.
     pub home: NodeNumber,
     /// System calls that would be forwarded home, per CPU-second.
     pub calls_per_cpu_s: f64,
-    /// The ends of its message flows.
+    /// The processes with which this one exchanges messages.
     pub peers: &'a [Peer],
 }
 
 impl Ties<'_> {
-    /// A process of which nothing is known but its home.
+    /// Returns the affinity of a process with no known calls or peers.
     #[must_use]
     pub fn only_home(home: NodeNumber) -> Ties<'static> {
         Ties { home, calls_per_cpu_s: 0.0, peers: &[] }
     }
 
-    /// Seconds that one CPU-second takes at `node`, with the waits for calls and messages: 1 where everything is near.
+    /// Returns the seconds that one CPU-second takes on `node`, including waits for calls and messages. This is 1 if
+    /// all are local.
     #[must_use]
     pub fn slowdown_at(&self, node: NodeNumber, distance: &impl Distance) -> f64 {
         let wait = |to: NodeNumber, per_cpu_s: f64| {
@@ -58,26 +59,26 @@ impl Ties<'_> {
         1.0 + wait(self.home, self.calls_per_cpu_s) + messages
     }
 
-    /// Whether the process waits for home for much of its time when it is at `node`.
+    /// Returns whether the process, when on `node`, spends much of its time waiting for forwarded calls.
     #[must_use]
     pub fn lives_by_calls(&self, node: NodeNumber, distance: &impl Distance) -> bool {
         node != self.home
             && self.calls_per_cpu_s * distance.rtt_s(node, self.home).max(RTT_MIN_S) > LIVES_BY_CALLS
     }
 
-    /// The nodes that are candidates whatever the gossip says: home, and where the peers are.
+    /// Returns the nodes that are candidates regardless of gossip: home and the nodes of the peers.
     pub fn nodes(&self) -> impl Iterator<Item = NodeNumber> + '_ {
         std::iter::once(self.home).chain(self.peers.iter().take(PEERS_MAX).map(|peer| peer.node))
     }
 }
 
-/// No round trip between two machines is shorter, in seconds.
+/// Lower bound on the round-trip time between two machines, in seconds.
 const RTT_MIN_S: f64 = 50e-6;
 
-/// Seconds of waiting for each CPU-second from which on a process is said to live by calls.
+/// Seconds of waiting per CPU-second above which a process counts as bound by forwarded calls.
 const LIVES_BY_CALLS: f64 = 0.5;
 
-/// Peers of a process that count; the caller puts the busiest first.
+/// Maximum number of peers considered. The caller sorts the busiest first.
 pub const PEERS_MAX: usize = 8;
 
 #[cfg(test)]
@@ -92,6 +93,6 @@ mod tests {
         assert!((ties.slowdown_at(NodeNumber(1), &far) - 1.1).abs() < 1e-9);
         assert!((ties.slowdown_at(NodeNumber(2), &far) - 3.0).abs() < 1e-9);
         assert!((ties.slowdown_at(NodeNumber(3), &far) - 3.1).abs() < 1e-9);
-        assert!((ties.slowdown_at(NodeNumber(2), &SameDistance(0.0)) - 2.0).abs() < 1e-9, "never nothing");
+        assert!((ties.slowdown_at(NodeNumber(2), &SameDistance(0.0)) - 2.0).abs() < 1e-9, "the round-trip time must have a lower bound");
     }
 }

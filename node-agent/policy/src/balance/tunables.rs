@@ -1,74 +1,77 @@
-//! Every constant of the policy, with its unit and where it comes from.
+//! The parameters of the policy, with their units and origins.
 //!
-//! "Measured" means: the best of the values that were tried in the simulator, on the reference workload.
+//! "Tuned" means that the default was the best of the values tried in the simulator on the reference workload.
 
 use std::time::Duration;
 
-/// The constants that the policy is run with. All nodes of a cluster should have the same.
+/// Parameters of the load-balancing policy. All nodes of a cluster should use the same values.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Tunables {
-    /// How much a faster processor alone is worth a move: 0 all of it, 1 nothing. Measured.
+    /// How far the gain from a faster CPU alone is discounted: at 0 it counts fully, at 1 not at all. Tuned.
     pub eta: f64,
-    /// Price of the last free processor of a node, as a part of the work that is moved there. Measured.
+    /// Penalty for taking a node's last free core, as a fraction of the work moved there. Tuned.
     pub price: f64,
-    /// Weight of the delay that a process means for others, against its own. Measured.
+    /// Weight of the delay that a process causes other processes, relative to its own time. Tuned.
     pub lambda: f64,
-    /// A move must gain more than this, in seconds.
+    /// Fixed part of the benefit that a migration must exceed, in seconds.
     pub benefit_min_s: f64,
-    /// And so many times its cost.
+    /// Multiple of a migration's cost that is added to the required benefit.
     pub cost_factor: f64,
-    /// And this part of the time that it and those whom it delays take where it is: loads are not known better. Without it
-    /// crowded nodes exchange programs for ever. In the simulator all values up to this one fare alike.
+    /// Margin for load measurement error that is added to the required benefit, as a fraction of the time that the
+    /// process and those it delays need on the source. Without it, overloaded nodes exchange processes forever. In the
+    /// simulator, all values up to the default perform alike.
     pub error: f64,
-    /// Fixed part of a freeze, in seconds: 50 ms, what moves took in the lab with room to spare.
+    /// Fixed part of the freeze time, in seconds. The default of 50 ms is a generous bound on lab results.
     pub freeze_s: f64,
-    /// What of the transfer time counts as a cost, since the program runs during pre-copy.
+    /// Fraction of the transfer time that counts as cost; the program keeps running during pre-copy.
     pub transfer_weight: f64,
-    /// Memory throughput of a move, in MiB/s; agents put in what they measure.
+    /// Memory throughput of a migration, in MiB/s. Agents replace the default with their measurements.
     pub bandwidth_mib_s: f64,
-    /// CPU-seconds a process must have used before it is moved. Younger ones are mostly about to end.
+    /// CPU-seconds that a process must have used before it is migrated. Most younger ones exit soon.
     pub age_min_s: f64,
-    /// CPU-seconds that a process is expected to need at the least and at the most.
+    /// Minimum and maximum of a process's predicted remaining CPU-seconds.
     pub remaining_s: (f64, f64),
-    /// Index of the Pareto law of lifetimes. With 1 the median remaining life is the age (Harchol-Balter and Downey).
+    /// Shape of the Pareto distribution of lifetimes. At 1 the median remaining lifetime equals the age (Harchol-Balter
+    /// and Downey).
     pub lifetime_alpha: f64,
-    /// Time between two looks at the processes of a node. Measured.
+    /// Interval between two balancing passes over a node's processes. Tuned.
     pub tick: Duration,
-    /// Time a process stays where it was moved to, at the least. Measured.
+    /// Minimum time that a process stays on a node after migrating there. Tuned.
     pub residency: Duration,
-    /// Time for which a process does not return to a node it left, but for a reason stronger than load. Measured.
+    /// Time for which a process does not return to a node that it left, except for a reason stronger than CPU load.
+    /// Tuned.
     pub no_return: Duration,
-    /// The freshest entries of other nodes that a decision looks at. Measured.
+    /// Number of the most recent gossip entries that a decision considers. Tuned.
     pub window: usize,
-    /// Large migrations that leave a small node at the same time. Measured.
+    /// Maximum number of concurrent large migrations away from a small node. Tuned.
     pub out_slots: usize,
-    /// Time after which a target forgets what it promised.
+    /// Time after which an unused reservation expires.
     pub reservation: Duration,
-    /// Questions to targets before a program starts at home or a process stays.
+    /// Maximum number of requests to targets before a program starts at home or a process stays.
     pub tries: usize,
-    /// Time to start a program elsewhere, in seconds; agents put in what they measure.
+    /// Time to start a program on another node, in seconds. Agents replace the default with their measurements.
     pub start_s: f64,
-    /// Time over which the start is written off, in seconds: the life that a new program is given credit for.
+    /// Assumed lifetime of a new program, over which the startup time is amortized, in seconds.
     pub start_scale_s: f64,
-    /// A program starts elsewhere only if that costs less than this part of what home costs.
+    /// A program starts on another node only if that costs less than this fraction of the cost at home.
     pub remote_below: f64,
-    /// What is assumed of the memory of a program without a profile, in MiB.
+    /// Memory assumed for a program without a profile, in MiB.
     pub memory_guess_mib: f64,
-    /// Part of a node's memory above which placement avoids it.
+    /// Memory usage, as a fraction, above which placement avoids a node.
     pub memory_soft: f64,
-    /// Part of a node's memory that no arrival may exceed.
+    /// Memory usage, as a fraction, that no incoming process may push a node above.
     pub memory_hard: f64,
-    /// Part of a node's memory above which it sends processes away.
+    /// Memory usage, as a fraction, above which a node migrates processes away.
     pub memory_usher: f64,
-    /// Part of a node's memory at which an ushered process must leave its target.
+    /// Maximum memory usage of a target, as a fraction, after it accepts a process that was evicted for memory.
     pub memory_ushered: f64,
-    /// Failed moves after which a process is left alone.
+    /// Number of failed migrations after which a process is not migrated for `backoff`.
     pub failures_max: u8,
-    /// For how long.
+    /// Time for which a process is not migrated after repeated failures or a refusal.
     pub sticky: Duration,
-    /// Moves per second and node above which all nodes ask for twice the gain.
+    /// Migrations per second and node above which all nodes require twice the benefit.
     pub brake_above_per_s: f64,
-    /// The time over which they are counted.
+    /// Window over which migrations are counted for `brake_above_per_s`.
     pub brake_window: Duration,
 }
 
@@ -111,7 +114,8 @@ impl Default for Tunables {
 }
 
 impl Tunables {
-    /// Returns the part of a slot that a migration occupies. Small ones mostly wait for round trips, and share a slot.
+    /// Returns the fraction of a slot that a migration occupies. Small ones mostly wait for round trips, and share a
+    /// slot.
     #[must_use]
     pub fn slot_share(&self, mem_mib: f64) -> f64 {
         (mem_mib / (self.bandwidth_mib_s * FULL_SLOT_S)).clamp(SLOT_SHARE_MIN, 1.0)
@@ -128,18 +132,19 @@ impl Tunables {
 /// A transfer of this many seconds occupies a whole slot.
 const FULL_SLOT_S: f64 = 0.1;
 
-/// A small migration mostly waits for its wardens to be scheduled, and its target holds the slot until it has measured the arrival.
+/// Smallest fraction of a slot that a migration occupies. A small migration mostly waits for its wardens to be
+/// scheduled, and its target holds the slot until it has measured the arrival.
 const SLOT_SHARE_MIN: f64 = 1.0 / 16.0;
 
-/// Large migrations that arrive at a node at the same time: a quarter of its processors, and never less than two.
+/// Returns the maximum number of concurrent large migrations to a node: a quarter of its cores, but at least two.
 #[must_use]
 pub fn in_slots(cores: f64) -> usize {
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is bounded")]
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the value is clamped")]
     let quarter = (cores / 4.0).clamp(0.0, IN_SLOTS_MAX) as usize;
     quarter.max(2)
 }
 
-/// However many processors a node has.
+/// Maximum number of slots for incoming migrations, however many cores a node has.
 const IN_SLOTS_MAX: f64 = 64.0;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Room on a node whose memory runs out, whatever its load.
+//! Migrates processes away from a node that is running out of memory, regardless of its CPU load.
 
 use super::decision::{Cause, Estimate};
 use super::desk::{Claim, Desk, Refusal};
@@ -7,16 +7,16 @@ use super::migration::{Process, Proposal, Surroundings};
 use super::ties::Distance;
 use super::tunables::Tunables;
 
-/// Signs that memory is short which the used memory does not show.
+/// Indicators of memory pressure that the amount of used memory does not show.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Pressure {
-    /// Memory that is read back from swap, in MiB/s.
+    /// Swap-in rate, in MiB/s.
     pub swap_in_mib_s: f64,
-    /// Share of time in which something waited for memory, in percent: PSI some, 10 s.
+    /// Percentage of time in which some task stalled on memory (PSI `some avg10`).
     pub stalled_percent: f64,
 }
 
-/// Whether a node has to make room.
+/// Returns whether the node must migrate processes away to free memory.
 #[must_use]
 pub fn needed(here: &NodeLoad, pressure: Pressure, tunables: &Tunables) -> bool {
     here.memory_share() > tunables.memory_usher
@@ -24,8 +24,9 @@ pub fn needed(here: &NodeLoad, pressure: Pressure, tunables: &Tunables) -> bool 
         || pressure.stalled_percent > STALLED_PERCENT
 }
 
-/// The processes to move away, best first: the smallest that makes enough room, else the largest. Each has the targets with
-/// room for it, best first. There are at most [`Tunables::tries`] of both.
+/// Returns the migrations that would free memory, best first: the smallest process that frees enough, or else the
+/// largest. Each process is paired with the targets that have capacity for it, best first. At most
+/// [`Tunables::max_attempts`] processes and as many targets per process are returned.
 #[must_use]
 pub fn rank<D: Distance>(
     here: &NodeLoad,
@@ -38,13 +39,13 @@ pub fn rank<D: Distance>(
         process.movable && process.journey.may_leave(Cause::Memory, around.now, tunables)
     };
     let mut leaving: Vec<&Process<'_>> = processes.iter().filter(movable).collect();
-    // Those that are enough come first, smallest first; then the others, largest first.
+    // Processes that free enough memory come first, smallest first; then the others, largest first.
     leaving.sort_by(|a, b| {
         let (enough_a, enough_b) = (a.mem_mib >= excess_mib, b.mem_mib >= excess_mib);
         let size = a.mem_mib.total_cmp(&b.mem_mib);
         enough_b.cmp(&enough_a).then(if enough_a { size } else { size.reverse() })
     });
-    // What is known of a home or a peer's node may be in the window, too.
+    // A home or a peer's node may also be in the window; do not list it twice.
     let known = around.known.iter().filter(|node| !around.window.iter().any(|seen| seen.node == node.node));
     let open = |there: &&NodeLoad| there.node != here.node && there.doors.open();
     let open: Vec<&NodeLoad> = around.window.iter().chain(known).filter(open).collect();
@@ -72,10 +73,10 @@ pub fn rank<D: Distance>(
     proposals
 }
 
-/// The target's answer to a process that needs room.
+/// Decides at the target whether to accept a process that was evicted for memory, and reserves capacity if so.
 ///
 /// # Errors
-/// Why the target does not take it.
+/// Returns the reason if the target refuses.
 pub fn answer(desk: &mut Desk, claim: &Claim, truth: &NodeLoad, tunables: &Tunables) -> Result<(), Refusal> {
     desk.admit(claim, truth, tunables.memory_ushered, tunables, |now| {
         takes(now, claim.demand, claim.mem_mib, tunables)
@@ -87,11 +88,11 @@ fn takes(there: &NodeLoad, demand: f64, mem_mib: f64, tunables: &Tunables) -> bo
     after.memory_share() <= tunables.memory_ushered && after.demand() <= LOAD_MAX * after.cores()
 }
 
-/// A target may have so many processes for each of its processors: swapping is worse than waiting.
+/// Maximum demand per core on a target. It exceeds 1 because swapping is worse than waiting for a core.
 const LOAD_MAX: f64 = 2.0;
 
-/// A node that reads more than this from swap has too little memory.
+/// Swap-in rate above which a node is short of memory, in MiB/s.
 const SWAP_IN_MIB_S: f64 = 1.0;
 
-/// A node that stalls for longer than this has too little memory.
+/// Percentage of time stalled on memory above which a node is short of memory.
 const STALLED_PERCENT: f64 = 20.0;

@@ -1,4 +1,4 @@
-//! One node's load as it travels: 32 bytes.
+//! The 32-byte wire format of one node's load.
 
 use std::time::Duration;
 
@@ -6,29 +6,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::balance::{BadInput, Doors, NodeLoad, NodeNumber};
 
-/// States of a node, one bit each.
+/// Bit flags for the state of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flags(pub u8);
 
 impl Flags {
-    /// It is being emptied.
+    /// The node is being drained.
     pub const DRAINING: Flags = Flags(1);
-    /// Its owner is at work.
+    /// The node's owner is using the machine.
     pub const OWNER_ACTIVE: Flags = Flags(2);
-    /// It lets nobody in.
+    /// The node accepts no incoming processes.
     pub const BLOCKED: Flags = Flags(4);
-    /// It is a Raft voter.
+    /// The node is a Raft voter.
     pub const VOTER: Flags = Flags(8);
-    /// Too many moves to or from it failed.
+    /// Too many migrations to or from the node have failed.
     pub const QUARANTINED: Flags = Flags(16);
 
-    /// Whether all bits of `other` are set.
+    /// Returns whether all bits of `other` are set.
     #[must_use]
     pub fn has(self, other: Flags) -> bool {
         self.0 & other.0 == other.0
     }
 
-    /// Both.
+    /// Returns the union of both sets of flags.
     #[must_use]
     pub fn and(self, other: Flags) -> Flags {
         Flags(self.0 | other.0)
@@ -40,38 +40,38 @@ impl Flags {
 pub struct LoadEntry {
     /// The node's number.
     pub node: u32,
-    /// Which start of its agent.
+    /// Incarnation of the node's agent, which increases with each start.
     pub incarnation: u32,
-    /// Age when it was sent, in 10 ms.
+    /// Age of the entry when it was sent, in units of 10 ms.
     pub age_10ms: u16,
-    /// Processors, in 64ths: a container may have a tenth of one, and a machine a thousand.
+    /// Number of cores, in 64ths: a container may have a tenth of a core, and a machine a thousand.
     pub cores_x64: u16,
-    /// Speed of a processor, in thousandths of the reference.
+    /// Speed of one core, in thousandths of the reference speed.
     pub speed_permille: u16,
-    /// Processors asked for, in sixteenths, promises included.
+    /// CPU demand including reservations, in sixteenths of a core.
     pub demand_x16: u16,
-    /// Memory, in MiB.
+    /// Total memory, in MiB.
     pub mem_total_mib: u32,
-    /// Memory that is neither used nor promised, in MiB.
+    /// Memory that is neither used nor reserved, in MiB.
     pub mem_free_mib: u32,
-    /// Number of the tunables that it runs with.
+    /// Version of the policy parameters that the node uses.
     pub epoch: u16,
-    /// States.
+    /// State flags of the node.
     pub flags: Flags,
-    /// Moves that may arrive now.
+    /// Free slots for incoming migrations.
     pub in_slots: u8,
-    /// Moves that may leave now.
+    /// Free slots for outgoing migrations.
     pub out_slots: u8,
-    /// Time in which something waited for memory, in percent.
+    /// Percentage of time in which some task stalled on memory.
     pub mem_pressure: u8,
-    /// Use of its network, in percent.
+    /// Network utilization, in percent.
     pub nic_percent: u8,
-    /// Moves that left it within 30 s.
+    /// Number of migrations away from the node in the last 30 s.
     pub moves_30s: u8,
 }
 
 impl LoadEntry {
-    /// The entry of a node with this load.
+    /// Converts a load to its wire format.
     #[must_use]
     pub fn of(load: &NodeLoad) -> LoadEntry {
         let doors = load.doors;
@@ -94,10 +94,10 @@ impl LoadEntry {
         }
     }
 
-    /// The load that the entry tells.
+    /// Converts the entry back to a load.
     ///
     /// # Errors
-    /// When the sender told something that cannot be.
+    /// Fails if the sender reported an invalid figure.
     pub fn load(&self) -> Result<NodeLoad, BadInput> {
         let doors = Doors {
             draining: self.flags.has(Flags::DRAINING),
@@ -110,20 +110,20 @@ impl LoadEntry {
         node.with_doors(doors).loaded(f64::from(self.demand_x16) / 16.0, used_mib)
     }
 
-    /// Age when it was sent.
+    /// Returns the age of the entry when it was sent.
     #[must_use]
     pub fn age(&self) -> Duration {
         Duration::from_millis(u64::from(self.age_10ms) * 10)
     }
 }
 
-/// The nearest whole number that there is.
+/// Rounds to the nearest `u16`, saturating.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "`as` saturates")]
 fn short(value: f64) -> u16 {
     value.round() as u16
 }
 
-/// The nearest whole number that there is.
+/// Rounds to the nearest `u32`, saturating.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "`as` saturates")]
 fn long(value: f64) -> u32 {
     value.round() as u32

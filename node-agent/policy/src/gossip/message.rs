@@ -1,4 +1,4 @@
-//! One datagram of gossip: as long as QUIC promises to carry everywhere, and never longer.
+//! Wire format of a gossip datagram, which never exceeds the size that QUIC guarantees on every path.
 //!
 //! ```text
 //!   version 2 | cluster 4 | sender 4 | incarnation 4 | number 4 | flags 1      19 bytes
@@ -12,56 +12,56 @@ use transport::wire::{self, WireError};
 
 use super::entry::LoadEntry;
 
-/// Length of the longest message, in bytes: what a QUIC datagram has room for on a path of 1200 bytes.
+/// Maximum message size, in bytes: the payload of a QUIC datagram on a path with an MTU of 1200 bytes.
 pub const MESSAGE_BYTES: usize = 1162;
 
-/// Entries of a message.
+/// Maximum number of load entries in a message.
 pub const ENTRIES_MAX: usize = 32;
 
-/// Bytes of a message that are left for updates.
+/// Bytes that remain for `updates` in a message with the maximum number of entries.
 pub const UPDATE_BYTES_MAX: usize =
     MESSAGE_BYTES - HEADER_BYTES - LENGTH_BYTES * 2 - ENTRIES_MAX * ENTRY_BYTES;
 
-/// The version that is spoken here, with a letter that zeroed memory does not have.
+/// Gossip protocol version. The high byte is the letter `g`, so that zeroed memory never matches.
 pub const VERSION: u16 = 0x6701;
 
-/// What one node tells another.
+/// A gossip message with the loads of several nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
-    /// [`VERSION`].
+    /// Protocol version, always [`VERSION`].
     pub version: u16,
-    /// Which cluster.
+    /// ID of the sender's cluster.
     pub cluster: u32,
-    /// The sender's number.
+    /// The sender's node number.
     pub sender: u32,
-    /// Which start of the sender's agent.
+    /// Incarnation of the sender's agent, which increases with each start.
     pub incarnation: u32,
-    /// Counts the sender's messages.
+    /// Sequence number of the message.
     pub number: u32,
-    /// None are used yet.
+    /// Reserved flags; none are defined yet.
     pub flags: u8,
-    /// The sender's own entry and the freshest that it knows.
+    /// The sender's own entry, followed by the most recent entries that it knows.
     pub entries: Vec<LoadEntry>,
-    /// Room for later versions. Who lives is told in datagrams of its own.
+    /// Reserved for later versions. Liveness updates travel in separate SWIM datagrams.
     pub updates: Vec<u8>,
 }
 
-/// Why bytes are no message, or a message no bytes.
+/// Error encoding or decoding a gossip message.
 #[derive(Debug, thiserror::Error)]
 pub enum MessageError {
-    /// Longer than a datagram.
-    #[error("{0} bytes of gossip where {MESSAGE_BYTES} are the most")]
+    /// The message exceeds the maximum datagram size.
+    #[error("gossip message of {0} bytes exceeds the limit of {MESSAGE_BYTES}")]
     TooLong(usize),
-    /// Not a message.
-    #[error("cannot read the gossip")]
+    /// The message is malformed.
+    #[error("malformed gossip message")]
     Wire(#[source] WireError),
-    /// Another version.
-    #[error("gossip of version {0:#x}, this is {VERSION:#x}")]
+    /// The message has an unsupported version.
+    #[error("gossip message has version {0:#x}, expected {VERSION:#x}")]
     Version(u16),
 }
 
 impl Message {
-    /// The message as bytes.
+    /// Encodes the message.
     ///
     /// # Errors
     /// [`MessageError::TooLong`] if it holds more than [`ENTRIES_MAX`] entries or [`UPDATE_BYTES_MAX`] bytes of updates.
@@ -71,10 +71,10 @@ impl Message {
         if bytes.len() > MESSAGE_BYTES { Err(MessageError::TooLong(bytes.len())) } else { Ok(bytes) }
     }
 
-    /// The message that these bytes are.
+    /// Decodes a message.
     ///
     /// # Errors
-    /// Whatever they are instead.
+    /// Fails if `bytes` are too long, malformed or of another version.
     pub fn decode(bytes: &[u8]) -> Result<Message, MessageError> {
         if bytes.len() > MESSAGE_BYTES {
             return Err(MessageError::TooLong(bytes.len()));
@@ -83,7 +83,7 @@ impl Message {
         if message.version == VERSION { Ok(message) } else { Err(MessageError::Version(message.version)) }
     }
 
-    /// Its length as bytes.
+    /// Returns the encoded length, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         HEADER_BYTES + LENGTH_BYTES * 2 + self.entries.len() * ENTRY_BYTES + self.updates.len()

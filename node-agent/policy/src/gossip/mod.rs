@@ -1,8 +1,8 @@
-//! What nodes tell each other of their load: a state machine without clock, socket or chance of its own.
+//! The load gossip protocol, as a state machine. The caller supplies time, datagrams and the random seed.
 //!
-//! Once an interval each node sends the freshest entries that it knows to a few of its *active view*, a bounded number
-//! of peers that it keeps connections to. Nobody gets a complete picture, and nobody needs one: a decision takes a
-//! random sample of fresh entries, and how old those are does not depend on how many nodes there are.
+//! Once per interval each node sends its most recent entries to a few peers of its *active view*, a bounded set of
+//! peers to which it keeps connections. No node has a complete picture, and none needs one: a decision uses a random
+//! sample of recent entries, whose age does not depend on the cluster size.
 //!
 //! ```text
 //!   Tick ──▶ own entry, age 0 ──┐                        ┌──▶ Send to 3 of the view, once an interval
@@ -10,9 +10,9 @@
 //!   Urgent ──▶ own entry ───────────────────────────────────▶ Send at once
 //! ```
 //!
-//! Entries carry ages and never timestamps: a node adds to the age that an entry had when it came the time that it
-//! spent here, by its own monotonic clock, so no two clocks have to agree. A node counts incarnations of itself, and
-//! an entry of a later incarnation beats every entry of an earlier one.
+//! Entries carry ages, never timestamps, so clocks need not be synchronized: a node adds the time for which it has held
+//! an entry, on its own monotonic clock, to the age at which it received it. An entry from a later incarnation of a
+//! node replaces every entry from an earlier one.
 
 pub mod entry;
 pub mod message;
@@ -26,18 +26,18 @@ pub use entry::{Flags, LoadEntry};
 pub use message::{MESSAGE_BYTES, Message, UPDATE_BYTES_MAX};
 pub use table::Table;
 
-/// The numbers that gossip is run with.
+/// Gossip parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Which cluster: messages of another one are not heard.
+    /// Cluster ID. Messages from other clusters are ignored.
     pub cluster: u32,
-    /// Time between two rounds, give or take a tenth.
+    /// Time between two rounds, with a jitter of 10 %.
     pub interval: Duration,
-    /// Peers that a round is sent to.
+    /// Number of peers to which each round is sent.
     pub fan_out: usize,
-    /// Peers that a node keeps connections to; all of them if there are no more than one above.
+    /// Size of the active view. If there is at most one more peer than this, the view holds all of them.
     pub view: usize,
-    /// Time after which one of them is replaced.
+    /// Interval at which one peer of the active view is replaced.
     pub replace: Duration,
 }
 
@@ -53,60 +53,60 @@ impl Default for Settings {
     }
 }
 
-/// What happened; `now` is the node's monotonic clock.
+/// An input to the gossip state machine. `now` is the node's monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub enum Event<'a> {
     /// Time has passed.
     Tick {
-        /// The time.
+        /// Current time.
         now: Duration,
-        /// This node's load; its age and incarnation are set here.
+        /// This node's load. The state machine fills in its age and incarnation.
         own: LoadEntry,
-        /// All nodes that may be talked to; this one may be among them.
+        /// All nodes that can be gossiped with, possibly including this one.
         members: &'a [NodeNumber],
     },
-    /// The load has changed so that all should know at once.
+    /// This node's load has changed in a way that must be announced immediately.
     Urgent {
-        /// The time.
+        /// Current time.
         now: Duration,
         /// This node's load.
         own: LoadEntry,
     },
-    /// A message came.
+    /// A gossip message was received.
     Received {
-        /// The time.
+        /// Current time.
         now: Duration,
-        /// The message.
+        /// The received message.
         message: &'a Message,
     },
-    /// A node answered a question about its load.
+    /// A node reported its load in reply to a direct request.
     Answered {
-        /// The time.
+        /// Current time.
         now: Duration,
-        /// Its answer.
+        /// The reported load.
         entry: LoadEntry,
     },
-    /// A node is no member any longer.
+    /// A node is no longer a member.
     Left(NodeNumber),
 }
 
-/// What is to be done.
+/// An output of the gossip state machine, for the caller to act on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Send this as a datagram to each of these; losing it does no harm.
+    /// Send a message as a datagram to each of these peers. It may be lost.
     Send {
-        /// The peers.
+        /// The recipients.
         to: Vec<NodeNumber>,
-        /// What they get.
+        /// The message to send.
         message: Message,
     },
     /// Keep a connection to this peer.
     Connect(NodeNumber),
-    /// No connection to this peer is needed here.
+    /// Gossip no longer needs a connection to this peer.
     Disconnect(NodeNumber),
 }
 
-/// One node's part in the gossip.
+/// The gossip state of one node.
 #[derive(Clone, Debug)]
 pub struct Gossip {
     settings: Settings,
@@ -122,7 +122,7 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// A node that knows nobody. Its incarnation is higher than at its last start.
+    /// Creates the state of a node that knows no peers. `incarnation` must be higher than at its previous start.
     #[must_use]
     pub fn new(settings: Settings, me: NodeNumber, incarnation: u32, seed: u64) -> Gossip {
         Gossip {
@@ -139,31 +139,31 @@ impl Gossip {
         }
     }
 
-    /// What is known of other nodes.
+    /// Returns the known loads of the other nodes.
     #[must_use]
     pub fn table(&self) -> &Table {
         &self.table
     }
 
-    /// The peers that this node keeps connections to.
+    /// Returns the active view: the peers to which this node keeps connections.
     #[must_use]
     pub fn view(&self) -> &[NodeNumber] {
         &self.view
     }
 
-    /// This node's load as its own latest word, for whoever asks.
+    /// Returns `own` stamped with this node's number and incarnation and an age of zero.
     #[must_use]
     pub fn signed(&self, own: LoadEntry) -> LoadEntry {
         LoadEntry { node: self.me.0, incarnation: self.incarnation, age_10ms: 0, ..own }
     }
 
-    /// When the next round is due: the caller ticks then, or whenever it likes.
+    /// Returns when the next round is due. The caller should tick then; extra ticks are harmless.
     #[must_use]
     pub fn next_round(&self) -> Option<Duration> {
         self.next_round
     }
 
-    /// The one place where the state changes.
+    /// Handles an event and returns the resulting actions. This is the only method that changes the state.
     pub fn step(&mut self, event: Event<'_>) -> Vec<Action> {
         match event {
             Event::Tick { now, own, members } => self.tick(now, own, members),
@@ -196,7 +196,7 @@ impl Gossip {
         self.table.expire(now);
         self.mend_view(now, members, &mut actions);
         let due = *self.next_round.get_or_insert_with(|| {
-            // The first round at any time of the interval: nodes that start together do not talk together.
+            // Start at a random phase, so that nodes that start together do not all send at once.
             now + self.settings.interval.mul_f64(self.random.unit())
         });
         if now >= due {
@@ -239,10 +239,10 @@ impl Gossip {
         Some(Action::Send { to, message })
     }
 
-    /// Fills the view up, and replaces one peer from time to time, so that no part of the cluster stays by itself.
+    /// Fills the active view, and periodically replaces one peer so that no part of the cluster stays isolated.
     fn mend_view(&mut self, now: Duration, members: &[NodeNumber], actions: &mut Vec<Action>) {
         let others = members.len().saturating_sub(usize::from(members.contains(&self.me)));
-        // A view that is one short of everybody may as well hold everybody.
+        // If the view would omit only one peer, include all of them.
         let wanted = if others <= self.settings.view + 1 { others } else { self.settings.view };
         if now >= self.next_replacement {
             self.next_replacement = now + self.settings.replace;
@@ -276,13 +276,13 @@ impl Gossip {
     }
 }
 
-/// Rounds come earlier or later by up to this part of the interval.
+/// Maximum deviation of a round from its schedule, as a fraction of the interval.
 const JITTER: f64 = 0.1;
 
-/// Least time between two urgent rounds.
+/// Minimum time between two urgent rounds.
 const URGENT_SPACING: Duration = Duration::from_millis(100);
 
-/// Draws for new peers in one step; what is missing then is drawn in the next one.
+/// Maximum number of random picks for new peers in one step. The next step fills any remaining places.
 const DRAWS_MAX: usize = 256;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The freshest entries that a node knows.
+//! The table of the most recent load entries that a node has received.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -9,20 +9,21 @@ use crate::balance::NodeNumber;
 #[derive(Clone, Copy, Debug)]
 struct Row {
     entry: LoadEntry,
-    /// When the entry's node said so, in milliseconds of this node's clock; before its start if negative.
+    /// When the entry was created, in milliseconds on this node's clock; negative if before the clock's origin.
     born_ms: i64,
 }
 
-/// At most [`ENTRIES_MAX`] entries, none older than [`AGE_MAX`], in the order of their nodes.
+/// Up to [`ENTRIES_MAX`] load entries, none older than [`AGE_MAX`], sorted by node number.
 #[derive(Clone, Debug, Default)]
 pub struct Table {
     rows: Vec<Row>,
-    /// The nodes of the rows: what is searched fits a few lines of the processor's cache.
+    /// The node numbers of `rows`, kept separately so that a binary search touches only a few cache lines.
     nodes: Vec<u32>,
 }
 
 impl Table {
-    /// Takes in what is newer than what is known. Nothing that is told makes an entry younger but a newer one.
+    /// Merges received entries, keeping the newer one for each node. An entry's age decreases only when a newer entry
+    /// replaces it.
     pub fn merge<'a>(&mut self, entries: impl Iterator<Item = &'a LoadEntry>, now: Duration) {
         let now_ms = milliseconds(now);
         let known = self.rows.len();
@@ -54,7 +55,7 @@ impl Table {
         self.nodes.extend(self.rows.iter().map(|row| row.entry.node));
     }
 
-    /// Forgets what is too old to be of use.
+    /// Removes the entries older than [`AGE_MAX`].
     pub fn expire(&mut self, now: Duration) {
         let now_ms = milliseconds(now);
         let known = self.rows.len();
@@ -64,20 +65,20 @@ impl Table {
         }
     }
 
-    /// Forgets a node.
+    /// Removes the entry of a node.
     pub fn forget(&mut self, node: NodeNumber) {
         self.rows.retain(|row| row.entry.node != node.0);
         self.order();
     }
 
-    /// The entry of a node, with its age now.
+    /// Returns the entry of a node, with its current age.
     #[must_use]
     pub fn get(&self, node: NodeNumber, now: Duration) -> Option<LoadEntry> {
         let place = self.nodes.binary_search(&node.0).ok()?;
         Some(self.rows[place].at(milliseconds(now)))
     }
 
-    /// The freshest entries, at most so many, with their ages now; in no order.
+    /// Returns up to `count` of the most recent entries, with their current ages, in no particular order.
     #[must_use]
     pub fn freshest(&self, now: Duration, count: usize) -> Vec<LoadEntry> {
         let now_ms = milliseconds(now);
@@ -93,13 +94,13 @@ impl Table {
         order.iter().take(count).map(|(_, place)| self.rows[*place as usize].at(now_ms)).collect()
     }
 
-    /// How many nodes are known.
+    /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Whether no node is known.
+    /// Returns whether the table has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
@@ -123,11 +124,11 @@ fn milliseconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Entries that are kept: the oldest go first.
+/// Maximum number of entries in the table; the oldest are dropped first.
 pub const ENTRIES_MAX: usize = 256;
 
-/// Entries that are older are of no use.
+/// Age after which an entry is discarded.
 pub const AGE_MAX: Duration = Duration::from_secs(30);
 
-/// Entries of one message that are looked at.
+/// Maximum number of entries merged from one message.
 const MERGED_MAX: usize = 32;

@@ -1,4 +1,4 @@
-//! Gossip among nodes in one thread, with the clock of the test.
+//! Single-threaded tests of the gossip state machine, in virtual time.
 
 use proptest::prelude::*;
 
@@ -98,9 +98,9 @@ fn urgent_news_is_sent_at_once_but_not_all_the_time() {
 fn a_node_hears_nothing_of_itself_and_of_other_clusters() {
     let mut gossip = Gossip::new(Settings { cluster: 5, ..Settings::default() }, NodeNumber(0), 1, 7);
     told(&mut gossip, 0, LoadEntry { node: 2, ..own() });
-    assert!(gossip.table().is_empty(), "another cluster");
+    assert!(gossip.table().is_empty(), "messages from another cluster must be ignored");
     gossip.step(Event::Answered { now: Duration::ZERO, entry: LoadEntry { node: 0, ..own() } });
-    assert!(gossip.table().is_empty(), "itself");
+    assert!(gossip.table().is_empty(), "entries about the node itself must be ignored");
     gossip.step(Event::Answered { now: Duration::ZERO, entry: LoadEntry { node: 2, ..own() } });
     assert_eq!(gossip.table().len(), 1);
 }
@@ -116,18 +116,18 @@ fn the_table_keeps_the_freshest() {
     let freshest = gossip.table().freshest(Duration::from_millis(20_000), 32);
     assert!(freshest.len() == 32 && freshest.iter().all(|entry| entry.age_10ms <= 32));
     tick(&mut gossip, 50_000, &members(9));
-    assert!(gossip.table().len() < 40, "those of 30 s and more are gone");
+    assert!(gossip.table().len() < 40, "entries older than 30 s must have expired");
     tick(&mut gossip, 51_000, &members(9));
     assert!(gossip.table().is_empty());
 }
 
-/// What one node is told about another: when, with which age and incarnation.
+/// Generates updates about one node, as (delay, age, incarnation).
 fn news() -> impl Strategy<Value = Vec<(u64, u16, u32)>> {
     proptest::collection::vec((0_u64..2_000, 0_u16..4_000, 1_u32..4), 1..40)
 }
 
 proptest! {
-    /// Ages are of this node's clock and of what it was told, and there is no other clock here.
+    /// An entry's age depends only on its received age and the local clock.
     #[test]
     fn i11_no_age_decreases_but_by_a_newer_entry(news in news()) {
         let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, 7);
@@ -147,12 +147,12 @@ proptest! {
             if let Some((_, born_ms)) = newest {
                 let age = age_ms(&gossip, 5, now_ms).unwrap();
                 let expected = u128::from(now_ms - born_ms);
-                prop_assert!(age <= expected && age + 10 >= expected, "{} of {}", age, expected);
+                prop_assert!(age <= expected && age + 10 >= expected, "age {} ms, expected {} ms", age, expected);
             }
         }
     }
 
-    /// Whatever comes, a message of one node fits, and its first entry is its own.
+    /// However many entries are known, a message fits in a datagram and starts with the sender's own entry.
     #[test]
     fn i11_every_message_fits_a_datagram(count in 2_u32..400, seed in any::<u64>()) {
         let mut gossip = Gossip::new(Settings::default(), NodeNumber(0), 1, seed);

@@ -1,4 +1,4 @@
-//! Our end of a socket or a pipe whose other end a program has.
+//! The relay's end of a socket or pipe whose other end belongs to a program.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -27,12 +27,12 @@ pub(crate) use object::{Object, Shape, identify};
 pub(crate) use pipe::open_pipe;
 pub(crate) use read::{Read, with_buffer};
 
-/// Its inode, which the two ends of a pipe share.
+/// Identifies an end by inode and type, because both ends of a pipe share an inode.
 pub(crate) type EndId = (u64, Shape);
 
-/// Dropped without [`End::release`], it resets the connection.
+/// The relay's end of a socket or pipe. Dropping it without [`LocalEnd::consume_held`] resets the connection.
 pub(crate) struct End {
-    /// Watched for reading alone: each read of the program would wake the relay otherwise.
+    /// Registered for readability only; otherwise every read by the program would wake the relay.
     descriptor: AsyncFd<Arc<Untrusted>>,
     shape: Shape,
     /// The user of the program on this node, who bears the cost of calls that block.
@@ -42,20 +42,20 @@ pub(crate) struct End {
     /// The read of a pipe whose result was not taken yet.
     reading: Mutex<Option<JoinHandle<Result<Bytes, Errno>>>>,
     pub(crate) id: EndId,
-    /// Bytes of the read whose last byte, or whose message, is left unread.
+    /// Size of the last read, if its final byte or message was deliberately left in the socket.
     held: Cell<Option<usize>>,
-    /// Reads of so many bytes have kept the program from writing when they were held.
+    /// Size above which reads are not held, because holding one has blocked the program's writes.
     too_long_to_hold: Cell<usize>,
-    /// Read together with what came before it.
+    /// A message that was read together with the previous one and has not been returned yet.
     ahead: RefCell<Option<Read>>,
-    /// The kernel says it once, to whichever call comes first.
+    /// Whether `ECONNRESET` was seen. The kernel reports it only once, to the first call.
     was_reset: Cell<bool>,
 }
 
-/// How a connection is over.
+/// How a connection was closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// Everything that was sent has arrived.
+    /// All data that was sent has been delivered.
     Clean,
     Reset,
 }
@@ -75,7 +75,7 @@ impl End {
         let descriptor = descriptor.charge(uid);
         if let Shape::Socket(kind) = shape {
             peek_from(descriptor.as_fd(), 0)?;
-            // Only credentials tell an empty message from the end.
+            // Only the presence of credentials distinguishes an empty message from EOF.
             set_socket_passcred(&descriptor, kind == Kind::Seqpacket)?;
         }
         Ok(End {
@@ -92,7 +92,7 @@ impl End {
         })
     }
 
-    /// Gives the program all of a message; false if it takes no more.
+    /// Writes a whole message to the program. Returns false if the program no longer reads (`EPIPE`).
     pub(crate) async fn write(
         &self,
         mut bytes: &[u8],
@@ -120,11 +120,11 @@ impl End {
     }
 
     pub(crate) fn shut(&self, how: Shutdown) {
-        // A pipe has one direction, which ends with it.
+        // This fails on a pipe, whose only direction is shut down by closing it.
         let _ = rustix::net::shutdown(&self.descriptor, how);
     }
 
-    /// The inode of the program's socket.
+    /// Returns the inode of the program's socket.
     pub(crate) fn peer(&self) -> Option<u64> {
         machine::sockets::peer_of(&self.descriptor).map(|peer| peer.inode.into())
     }
@@ -137,7 +137,7 @@ impl End {
         unix::is_hung_up(&self.descriptor)
     }
 
-    /// Waits until the program has closed its end; a reset if it has left something unread.
+    /// Waits until the program closes its end. The result is a reset if it left data unread.
     pub(crate) async fn closed(&self) -> io::Result<Ending> {
         let watch = self.watch()?;
         while !self.is_closed() {
@@ -154,7 +154,8 @@ impl End {
 
 impl Drop for End {
     fn drop(&mut self) {
-        // For a program that has kept a copy of this socket; a pipe has neither.
+        // Restore the socket options, in case a program has kept a copy of this socket. On a pipe both calls fail
+        // harmlessly.
         let _ = peek_from(self.descriptor.as_fd(), -1);
         let _ = set_socket_passcred(&self.descriptor, false);
     }

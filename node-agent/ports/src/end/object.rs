@@ -1,4 +1,4 @@
-//! Which descriptors cross nodes.
+//! Classifies descriptors to decide which ones can be passed to another node.
 
 use std::os::fd::OwnedFd;
 use std::{fs, io};
@@ -14,20 +14,20 @@ use crate::names::Kind;
 use crate::unix;
 use crate::users::Party;
 
-/// What a descriptor is.
+/// The type of a passed descriptor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Object {
     End(Shape),
-    /// Each message on its line has one `Accepted`.
+    /// A listening socket. Each message on its relay connection carries one `Accepted` descriptor.
     Listener(Kind),
     Accepted(Party),
-    /// A sealed memfd, whose content is on its line.
+    /// A sealed memfd. Its content follows on its relay connection.
     Memory {
         position: u64,
     },
 }
 
-/// What an end of a connection is.
+/// The type of one end of a socket connection or pipe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) enum Shape {
     Socket(Kind),
@@ -35,14 +35,15 @@ pub(crate) enum Shape {
     PipeWriter,
 }
 
-/// What they are; an error names the first one that cannot cross.
+/// Classifies the descriptors. The error names the first one that cannot be passed to another node.
 pub(crate) fn identify(descriptors: Vec<Untrusted>) -> io::Result<Vec<(Object, Untrusted)>> {
     let refuse = |descriptor: &OwnedFd| {
-        // The name of a file is not for all who read the events.
+        // Hide file paths, because every user can read the event log.
         let what = fs::read_link(unix::path_of(descriptor)).ok().filter(|what| what.is_relative());
         let what = what.map_or("a file".into(), |what| what.display().to_string());
         io::Error::other(format!(
-            "{what} was sent along; only connected or listening Unix sockets, pipes and sealed memfds of up to 1 GiB cross nodes"
+            "{what} was sent along; only connected or listening Unix sockets, pipes and sealed memfds \
+             of up to 1 GiB can be passed between nodes"
         ))
     };
     descriptors
@@ -52,9 +53,9 @@ pub(crate) fn identify(descriptors: Vec<Untrusted>) -> io::Result<Vec<(Object, U
 }
 
 fn object(descriptor: &OwnedFd) -> Option<Object> {
-    // The relay is root, and must do no more with it than its sender could.
+    // The relay runs as root, so it must respect the access mode of the sender's descriptor.
     let access = fcntl_getfl(descriptor).ok()? & (OFlags::RWMODE | OFlags::PATH);
-    // `fstat` would wait for the server of a FUSE or network file system.
+    // `fstat` could block on the server of a FUSE or network file system.
     let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let file = statx(descriptor, "", cached, StatxFlags::TYPE | StatxFlags::SIZE).ok()?;
     match FileType::from_raw_mode(file.stx_mode.into()) {

@@ -1,8 +1,8 @@
-//! Reading what a program has sent.
+//! Reads the data that a program has sent.
 //!
-//! The kernel resets a peer only if the socket that closes has something unread, and a relay that is killed must not look like
-//! a server that has finished. So everything is peeked at, and the last byte or message stays in the socket until the next
-//! one comes or the connection has ended cleanly.
+//! The kernel resets the peer only if the closing socket has unread data, and a killed relay must not look like a
+//! server that has finished. So all data is read with `MSG_PEEK` first, and the last byte or message is *held*: it
+//! stays in the socket until the next one arrives or the connection closes cleanly.
 
 use std::cell::RefCell;
 use std::io;
@@ -23,12 +23,12 @@ use crate::names::Kind;
 
 pub(crate) enum Read {
     Message(Bytes, Vec<(Object, Untrusted)>),
-    /// The program sends no more.
+    /// End of file: the program will send nothing more.
     Over,
 }
 
 impl End {
-    /// Cancel-safe.
+    /// Waits for the next message or EOF. Cancel-safe.
     pub(crate) async fn read(&self) -> io::Result<Read> {
         loop {
             if let Some(read) = self.read_now().await? {
@@ -38,7 +38,8 @@ impl End {
                 && timeout(SUSPECT_AFTER, self.descriptor.readable()).await.is_err()
                 && sockets::peer_of(&self.descriptor).is_none_or(|peer| peer.is_congested)
             {
-                // One byte keeps all of its buffer charged to the sender, who waits for that to be freed.
+                // A single held byte keeps its whole buffer charged to the sender, which may be blocked until that is
+                // freed.
                 self.too_long_to_hold.set((bytes / 2).max(HARMLESS_BYTES));
                 self.release()?;
             }
@@ -74,7 +75,7 @@ impl End {
         }
     }
 
-    /// Takes what was left unread, so that a close is a clean one.
+    /// Consumes the held byte or message, so that closing the socket does not reset the peer.
     pub(crate) fn release(&self) -> io::Result<()> {
         self.held.take().map_or(Ok(()), |_| self.take(&mut [0]).map(drop))
     }
@@ -86,7 +87,7 @@ impl End {
         }
         let rights = identify(peeked.descriptors)?;
         self.release()?;
-        // Rights in it would never see their last close.
+        // Never hold a message that carries descriptors: it would keep them open.
         self.hold(peeked.bytes, kind == Kind::Seqpacket && rights.is_empty())?;
         Ok(Read::Message(Bytes::copy_from_slice(&buffer[..peeked.bytes]), rights))
     }
@@ -94,7 +95,7 @@ impl End {
     fn read_bytes(&self, buffer: &mut [u8]) -> io::Result<Read> {
         let peeked = self.peek(buffer);
         if recv(&self.descriptor, &mut [0], RecvFlags::OOB | RecvFlags::PEEK | RecvFlags::DONTWAIT).is_ok() {
-            return Err(io::Error::other("out-of-band data does not cross nodes"));
+            return Err(io::Error::other("out-of-band data cannot be sent between nodes"));
         }
         let Received { bytes: count @ 1.., descriptors, .. } = peeked? else { return Ok(Read::Over) };
         let mut bytes = Bytes::copy_from_slice(&buffer[..count]);
@@ -102,7 +103,8 @@ impl End {
             self.take_all_but_one(count, buffer)?;
             return Ok(Read::Message(bytes, Vec::new()));
         }
-        // They belong to one of these bytes or to a later one, and only reading tells to which.
+        // The descriptors are attached to one of these bytes or to a later one. Only reading byte by byte reveals
+        // which.
         self.release()?;
         let searched = count.min(SEARCHED_BYTES_MAX);
         for at in 0..searched {
@@ -122,7 +124,7 @@ impl End {
         Ok(Read::Message(bytes.split_to(searched), Vec::new()))
     }
 
-    /// Of so many bytes that were peeked at, and the one that was held before them.
+    /// Consumes the previously held byte and all but the last of `count` peeked bytes.
     fn take_all_but_one(&self, count: usize, buffer: &mut [u8]) -> io::Result<()> {
         let Some(others) = count.checked_sub(1) else { return Ok(()) };
         let mut left = others + usize::from(self.held.take().is_some());
@@ -148,14 +150,15 @@ impl End {
         }
     }
 
-    /// Reads what was peeked at.
+    /// Consumes data that was already peeked at.
     fn take(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
-            // A program that has kept a copy of the socket can put other messages, with descriptors, in its place.
+            // A program that has kept a copy of the socket can replace the peeked data with messages that carry
+            // descriptors.
             match receive_bytes(self.descriptor.as_fd(), buffer, self.uid) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => self.was_reset.set(true),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    return Err(io::Error::other("a program reads a socket that it has given away"));
+                    return Err(io::Error::other("a program is still reading from a socket that it passed to another node"));
                 }
                 taken => return taken,
             }
@@ -163,20 +166,20 @@ impl End {
     }
 }
 
-/// Lends the one buffer that has room for the longest message.
+/// Calls `work` with the thread's shared buffer, which fits the longest message.
 pub(crate) fn with_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
     thread_local!(static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; TAIL_BYTES_MAX]));
     BUFFER.with_borrow_mut(|buffer| work(buffer))
 }
 
-/// Of a stream in one frame.
+/// Maximum number of stream bytes in one frame.
 pub(super) const PIECE_BYTES: usize = 128 << 10;
 
-/// That are read one by one before other connections have their turn.
+/// Maximum number of bytes that are read one by one before yielding to other connections.
 const SEARCHED_BYTES_MAX: usize = 4096;
 
-/// So many leave a sender writable even with the smallest `SO_SNDBUF`.
+/// Holding this many bytes leaves the sender writable even with the smallest `SO_SNDBUF`.
 const HARMLESS_BYTES: usize = 128;
 
-/// A sender that is silent for so long may be waiting for what is held.
+/// A sender that is silent for this long may be blocked by the held data.
 const SUSPECT_AFTER: Duration = Duration::from_millis(5);

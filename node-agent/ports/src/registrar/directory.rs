@@ -1,4 +1,4 @@
-//! The directory of this node's own ports: root's for services, with one below it for each user.
+//! This node's ports directory. It belongs to root and holds the ports of services, plus a subdirectory for each user.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -11,11 +11,11 @@ use super::mounts;
 use crate::names::{HOME, OF_THE_NODE};
 use crate::users::is_person;
 
-/// Where a user has his ports, below the directory of their home.
+/// Returns the user's ports directory, relative to the node's directory.
 pub(super) fn of_user(uid: u32) -> PathBuf {
     match proc::user_name(uid) {
         _ if uid == 0 => PathBuf::new(),
-        // A number there is a process.
+        // Numeric names in that directory are reserved for process mailboxes.
         name if name.parse::<u32>().is_ok() || name == OF_THE_NODE => format!("uid{uid}").into(),
         name => name.into(),
     }
@@ -26,23 +26,23 @@ pub(super) fn prepare(root: &Path, node: &str) -> io::Result<()> {
     make(&home)?;
     mounts::limit_home(&home);
     if former.as_deref() != Some(Path::new(node)) {
-        // It leads elsewhere if this machine had another name. The relay removes that directory.
+        // The link points elsewhere if this machine had another name. The relay removes the old directory.
         former.iter().for_each(|former| mounts::unmount(&root.join(former)));
         let _ = fs::remove_file(root.join(HOME));
         symlink(node, root.join(HOME))?;
     }
     let users: Vec<u32> = proc::user_names().into_keys().filter(|uid| is_person(*uid) || *uid == 0).collect();
-    // Users without a tmpfs of their own can fill the shared one, which must not take the ports from everybody.
+    // Users without their own tmpfs can fill the shared one. That must not disable ports for all users.
     let has_directory = |uid: &u32| {
         let made = make_for_user(&home.join(of_user(*uid)), *uid);
-        made.inspect_err(|error| tracing::warn!(%error, "user {uid} has no directory of ports")).is_ok()
+        made.inspect_err(|error| tracing::warn!(%error, "cannot create the ports directory of user {uid}")).is_ok()
     };
     let users: Vec<u32> = users.into_iter().filter(has_directory).collect();
     mounts::limit_users(&home, mounts::subdirectories(&home));
     users.iter().try_for_each(|&uid| link_user(root, uid))
 }
 
-/// Gives a user a directory, unless something has its name, and the link by which clients find it.
+/// Creates a user's directory, unless its name is taken, and the symlink by which clients find it.
 pub(super) fn admit(root: &Path, uid: u32) -> io::Result<()> {
     if root.join(homing_port::user_link(uid)).exists() {
         return Ok(());
@@ -61,18 +61,19 @@ fn make_for_user(path: &Path, uid: u32) -> io::Result<()> {
     make(path).and_then(|()| chown(path, Some(uid), None))
 }
 
-/// The last step: a client that finds the link must not bind its socket below a mount that is still to come.
+/// Creates the symlink to a user's directory. This must come last, so that a client cannot bind a socket in a directory
+/// that is about to be mounted over.
 fn link_user(root: &Path, uid: u32) -> io::Result<()> {
     let link = root.join(homing_port::user_link(uid));
     if link.exists() {
         return Ok(());
     }
-    // One that leads nowhere is of a directory that root has removed.
+    // A dangling link is left over from a directory that root has removed.
     let _ = fs::remove_file(&link);
     symlink(Path::new(HOME).join(of_user(uid)), link)
 }
 
-/// Makes what is missing of a directory, for everybody to look into whatever the umask.
+/// Creates a directory and its missing parents with mode 0755, regardless of the umask.
 pub(crate) fn make(path: &Path) -> io::Result<()> {
     if path.symlink_metadata().is_ok_and(|file| file.is_dir()) {
         return Ok(());

@@ -1,4 +1,5 @@
-//! The agent's part: it lists this node's ports, and keeps the relay running and told while the cluster has any.
+//! The agent's side of ports: lists this node's ports, and keeps the relay running and up to date while the cluster has
+//! any port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -35,7 +36,7 @@ mod tree;
 pub use mounts::{NO_MOUNTS_VARIABLE, unmount_all};
 pub use quota::{Excess, check_limits};
 
-/// The agent's hold on it.
+/// The agent's handle to the task that lists ports and supervises the relay.
 #[derive(Clone, Debug)]
 pub struct Registrar {
     root: PathBuf,
@@ -44,39 +45,39 @@ pub struct Registrar {
     inspector: Arc<Mutex<Inspector>>,
 }
 
-/// What the agent knows.
+/// The agent's view of the cluster's members and their listings.
 #[derive(Clone, Debug, Default)]
 struct Others {
-    /// With this node itself.
+    /// All members, including this node.
     members: Vec<Member>,
     listings: BTreeMap<NodeId, Arc<Listing>>,
 }
 
-/// How the relay is started and what it is told first.
+/// Configuration for starting the relay and attaching to it.
 #[derive(Debug)]
 pub struct Orders {
-    /// The `homing` binary.
+    /// Path of the `homing` binary.
     pub program: PathBuf,
-    /// Where it logs.
+    /// Path of the relay's log file.
     pub log: PathBuf,
-    /// What holds for its life.
+    /// Settings that are fixed for the relay's lifetime.
     pub settings: Settings,
-    /// Whom other nodes may speak for.
+    /// The users on whose behalf other nodes may connect.
     pub trust: Vec<Trust>,
 }
 
 impl Registrar {
-    /// Makes the directory of this node below `root`, that of all homes.
+    /// Creates this node's directory below the ports root `root`.
     ///
     /// # Errors
-    /// When it cannot be made.
+    /// Fails if the directory cannot be created.
     pub fn new(root: PathBuf, node: &str) -> io::Result<Registrar> {
         directory::prepare(&root, node)?;
         let own = watch::Sender::new(Listing { edition: (unix_ms(), 0), ..Listing::default() });
         Ok(Registrar { root, own, others: watch::Sender::default(), inspector: Arc::default() })
     }
 
-    /// Does its work for good. `listings` gets what the other nodes are to hear, `notices` what the users are to.
+    /// Runs forever. Sends this node's listing to `listings` for the other nodes, and messages for users to `notices`.
     pub async fn run(
         self,
         orders: Orders,
@@ -86,7 +87,8 @@ impl Registrar {
         let top = self.root.join(&orders.settings.node_name);
         let watcher = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).map_err(io::Error::from);
         let watcher = watcher.and_then(readiness::readable).ok().map(Arc::new);
-        // Nothing is told before it is known: an agent that restarts would take names and connections away.
+        // Scan before publishing anything: an empty listing from a restarted agent would remove ports and break
+        // connections.
         self.scan(top.clone(), watcher.clone()).await;
         tokio::join!(
             self.keep_scanning(top, watcher, &notices),
@@ -94,7 +96,7 @@ impl Registrar {
         );
     }
 
-    /// Takes in who the members are, this node among them.
+    /// Sets the member list, which includes this node.
     pub fn know(&self, members: Vec<Member>) {
         self.others.send_if_modified(|others| {
             if others.members == members {
@@ -109,7 +111,7 @@ impl Registrar {
         });
     }
 
-    /// Takes in what another node has told.
+    /// Stores a listing received from another node, unless it is outdated.
     pub fn hear(&self, node: NodeId, mut listing: Listing) {
         listing.ports.truncate(PORTS_MAX);
         self.others.send_modify(|others| {
@@ -124,14 +126,15 @@ impl Registrar {
         });
     }
 
-    /// Gives a user his directory: only those of `/etc/passwd` are known beforehand.
+    /// Creates a user's directory on demand. Only those of users in `/etc/passwd` are created in advance.
     pub fn admit(&self, uid: u32) {
         if let Err(error) = directory::admit(&self.root, uid) {
-            tracing::warn!(uid, %error, "a user has no directory for his ports");
+            tracing::warn!(uid, %error, "cannot create a user's ports directory");
         }
     }
 
-    /// No event tells that a server has begun to listen at its new file, or has died: so soon after a change, and then each second.
+    /// Rescans soon after each change and then every second, because no event reports that a server has started
+    /// listening on its new file or has died.
     async fn keep_scanning(
         &self,
         top: PathBuf,
@@ -144,7 +147,7 @@ impl Registrar {
             let change = async {
                 let Some(watcher) = &watcher else { return sleep(SCAN_EVERY).await };
                 let read = |watcher: &OwnedFd| Ok(rustix::io::read(watcher, &mut [0; 1 << 14])?);
-                // Whatever it says, everything is looked at.
+                // Ignore the event's content: the whole tree is rescanned.
                 let _ = watcher.async_io(Interest::READABLE, read).await;
             };
             let longest = if self.own.borrow().ports.is_empty() { SCAN_NOTHING_EVERY } else { SCAN_EVERY };
@@ -164,7 +167,7 @@ impl Registrar {
                     last_seen.insert(excess, began);
                 }
             }
-            // Whoever changes files without a rest gets a part of a processor for it.
+            // Rate-limit the scans, so that a user who changes files constantly costs only a fraction of a CPU.
             sleep((began.elapsed() * 4).clamp(SCAN_SOON, SCAN_EVERY / 2)).await;
         }
     }
@@ -197,5 +200,5 @@ const SCAN_EVERY: Duration = Duration::from_secs(1);
 const SCAN_NOTHING_EVERY: Duration = Duration::from_secs(30);
 const SCAN_SOON: Duration = Duration::from_millis(15);
 
-/// A limit is reported again only after it has been kept for this long.
+/// An exceeded limit is reported again only after it has been respected for this long.
 const EXCESS_REMEMBERED: Duration = Duration::from_secs(60);

@@ -1,7 +1,7 @@
-//! Small file systems for the directories that users can write, so that no user can fill the run directory.
+//! Size-limited tmpfs mounts for the user-writable port directories, so that no user can fill the run directory.
 //!
-//! The directory of this node is a tmpfs, and that of each user is another one. The mounts outlive the agent, as the
-//! sockets in them do.
+//! This node's directory is one tmpfs, and each user's directory is another. The mounts outlive the agent, like the
+//! sockets in them.
 
 use std::fs;
 use std::io;
@@ -15,8 +15,8 @@ pub(super) fn limit_home(home: &Path) {
     mount_all([home.to_owned()], HOME_LIMITS);
 }
 
-/// Mounts a tmpfs on each of these directories in `home` that is not root's. Those beyond [`USER_MOUNTS_MAX`] share that of
-/// `home`.
+/// Mounts a tmpfs on each of these subdirectories of `home` that root does not own. Directories beyond
+/// [`USER_MOUNTS_MAX`] share the tmpfs of `home`.
 pub(super) fn limit_users(home: &Path, directories: impl IntoIterator<Item = PathBuf>) {
     let mounted = subdirectories(home).filter(|path| is_mount_point(path)).count();
     let is_of_user =
@@ -25,24 +25,24 @@ pub(super) fn limit_users(home: &Path, directories: impl IntoIterator<Item = Pat
     mount_all(unlimited.take(USER_MOUNTS_MAX.saturating_sub(mounted)), USER_LIMITS);
 }
 
-/// Detaches what an agent has mounted below `root`, the directory of all homes, so that it can be removed.
+/// Unmounts everything that an agent has mounted below the ports root `root`, so that it can be removed.
 pub fn unmount_all(root: &Path) {
     subdirectories(root).for_each(|home| unmount(&home));
 }
 
-/// The same for the directory of one home.
+/// Unmounts one node's directory and the user directories in it.
 pub(super) fn unmount(home: &Path) {
     for path in subdirectories(home).chain([home.to_owned()]).filter(|path| is_mount_point(path)) {
         if let Err(error) = namespaces::umount(&path) {
-            tracing::warn!(?error, "a directory of ports stays mounted");
+            tracing::warn!(?error, "cannot unmount a ports directory");
         }
     }
 }
 
-/// Ports work without the mounts, so a failure is only logged.
+/// Mounts a tmpfs on each directory. Ports work without the mounts, so a failure is only logged.
 fn mount_all(directories: impl IntoIterator<Item = PathBuf>, limits: &str) {
     if let Err(error) = directories.into_iter().try_for_each(|path| mount(&path, limits)) {
-        tracing::warn!(%error, "the size of the directories of ports is not limited");
+        tracing::warn!(%error, "cannot mount a tmpfs; the size of the port directories is not limited");
     }
 }
 
@@ -51,13 +51,13 @@ fn mount(path: &Path, limits: &str) -> io::Result<()> {
         return Ok(());
     }
     if fs::read_dir(path)?.next().is_some() {
-        // A mount would hide the sockets that were made under an agent of an older version.
+        // A mount would hide sockets that were created under an older agent version.
         tracing::warn!("the size of {} is not limited until an agent finds it empty", path.display());
         return Ok(());
     }
     let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt"));
     if namespace("self")? != namespace("1")? {
-        return Err(io::Error::other("users would not see a mount in the agent's own mount namespace"));
+        return Err(io::Error::other("the agent has its own mount namespace, so users would not see the mount"));
     }
     let directory = path.metadata()?;
     let (uid, gid, mode) = (directory.uid(), directory.gid(), directory.mode() & 0o7777);
@@ -75,12 +75,15 @@ fn is_mount_point(path: &Path) -> bool {
     device(path) != path.parent().and_then(device)
 }
 
-/// Set for the agents of `homing dev` that have their own mount namespace, but users outside it.
+/// Environment variable that disables the mounts. It is set for `homing dev` agents that have their own mount namespace
+/// while their users are outside it.
 pub const NO_MOUNTS_VARIABLE: &str = "HOMING_DEV_NO_MOUNTS";
 
-/// Sockets need no blocks; these are for the lock and PID files that servers put beside them.
+/// Mount options for a user's tmpfs. Sockets need no blocks; the space is for the lock and PID files that servers put
+/// beside them.
 const USER_LIMITS: &str = "size=4m,nr_inodes=2048";
 const HOME_LIMITS: &str = "size=16m,nr_inodes=65536";
 
-/// Each new mount namespace copies all mounts, and `/etc/passwd` may have thousands of users.
+/// Maximum number of per-user mounts. Each new mount namespace copies all mounts, and `/etc/passwd` may list thousands
+/// of users.
 const USER_MOUNTS_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! Which entries are listed when there are too many.
+//! Port quotas: selects which entries are listed when there are too many.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -9,19 +9,19 @@ use machine::proc;
 use super::tree::{FILES_MAX, Tree};
 use crate::names::{Name, PORTS_MAX};
 
-/// An entry that may become a port.
+/// A directory entry that may become a port.
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     pub(super) name: Name,
-    /// The user whose share it counts against.
+    /// The user whose quota the entry counts against.
     pub(super) uid: u32,
-    /// Whether the previous listing has it.
+    /// Whether the entry was in the previous listing.
     pub(super) is_listed: bool,
-    /// A tmpfs numbers its inodes in the order of their creation.
+    /// Inode number, used as the age: a tmpfs numbers its inodes in order of creation.
     pub(super) inode: u64,
 }
 
-/// A limit that keeps ports from being listed.
+/// An exceeded limit that keeps ports from being listed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Excess {
     /// This directory has too many sockets, FIFOs and links.
@@ -59,10 +59,10 @@ impl fmt::Display for Excess {
 
 impl std::error::Error for Excess {}
 
-/// Checks that the port which was just made below `home`, the directory of this node, is within the limits of its directory.
+/// Checks that a newly created port is within the limits of its directory. `home` is this node's ports directory.
 ///
 /// # Errors
-/// The limit that is exceeded.
+/// Returns the limit that is exceeded.
 pub fn check_limits(home: &Path, port: &Name) -> Result<(), Excess> {
     let directory = port.first_component();
     let Ok(walk) = Tree::open(home).map(|tree| tree.walk(&directory, None)) else { return Ok(()) };
@@ -72,18 +72,18 @@ pub fn check_limits(home: &Path, port: &Name) -> Result<(), Excess> {
     if walk.entries.len() > DIRECTORY_PORTS_MAX { Err(Excess::Ports(directory)) } else { Ok(()) }
 }
 
-/// Cuts the candidates of one directory down to its limit; returns whether any was dropped.
+/// Truncates the candidates of one directory to its limit. Returns whether any were dropped.
 pub(super) fn limit_directory(candidates: &mut Vec<Candidate>) -> bool {
     !share_out(candidates, DIRECTORY_PORTS_MAX).is_empty()
 }
 
-/// Cuts the candidates of the node down to its limit; returns the users who lose some.
+/// Truncates the candidates of the whole node to its limit. Returns the users who lose some.
 pub(super) fn limit_node(candidates: &mut Vec<Candidate>) -> BTreeSet<u32> {
     share_out(candidates, PORTS_MAX)
 }
 
-/// Takes one candidate of each user in turn, so those who have the most lose first. Of one user's, what is listed stays,
-/// and then the oldest.
+/// Keeps up to `limit` candidates, round-robin by user, so users with the most lose first. For each user, already
+/// listed ports have priority, then the oldest. Returns the users who lose some.
 fn share_out(candidates: &mut Vec<Candidate>, limit: usize) -> BTreeSet<u32> {
     candidates.sort_by_key(|candidate| (!candidate.is_listed, candidate.inode));
     let mut counts: HashMap<u32, usize> = HashMap::new();
@@ -96,7 +96,7 @@ fn share_out(candidates: &mut Vec<Candidate>, limit: usize) -> BTreeSet<u32> {
     candidates.drain(limit.min(candidates.len())..).map(|candidate| candidate.uid).collect()
 }
 
-/// Below one directory of a user or a service.
+/// Maximum number of ports below one user or service directory.
 const DIRECTORY_PORTS_MAX: usize = 512;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Makes the list of this node's ports from the files in its directory.
+//! Builds the list of this node's ports from the files in its directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,12 +18,13 @@ use crate::names::{Name, Port};
 /// The result of one scan.
 #[derive(Default)]
 pub(super) struct Scan {
-    /// In the order of their names.
+    /// The ports, sorted by name.
     pub(super) ports: Vec<Port>,
     pub(super) excesses: BTreeSet<Excess>,
 }
 
-/// Finds the ports below `top`, and adds its directories to `watcher`. `listed` is the result of the previous scan.
+/// Finds the ports below `node_dir`, and adds its directories to `watcher`. `listed` is the result of the previous
+/// scan.
 pub(super) fn scan(
     top: &Path,
     watcher: Option<&OwnedFd>,
@@ -50,7 +51,7 @@ pub(super) fn scan(
     Scan { ports, excesses }
 }
 
-/// Returns the candidates at and below one name of the top level.
+/// Returns the candidates at and below one top-level name.
 fn candidates_at(
     tree: &Tree,
     directory: &Name,
@@ -85,7 +86,8 @@ fn candidates_at(
     candidates
 }
 
-/// `backlogs` are the files at which connections wait; the kernel is asked when the first port is found.
+/// Probes one candidate and describes it as a port. `backlogs` caches the socket files with pending connections; it is
+/// filled when the first port is found.
 fn port(name: Name, Found { kind, file }: Found, backlogs: &mut Option<Vec<sockets::File>>) -> Port {
     let backlogs = backlogs.get_or_insert_with(|| {
         let busy = sockets::all().into_iter().filter(|socket| socket.backlog > Some(0));
@@ -102,7 +104,7 @@ fn port(name: Name, Found { kind, file }: Found, backlogs: &mut Option<Vec<socke
     }
 }
 
-/// Keeps a link `PID` to `USER/PID` for as long as that is a port and the process is the user's.
+/// Maintains a symlink `PID` to `USER/PID` for as long as that is a port and the process belongs to the user.
 fn update_mailboxes<'a>(top: &Path, tree: &Tree, top_level: impl Iterator<Item = &'a Name>, ports: &[Port]) {
     let mut missing: BTreeMap<u32, &Port> =
         ports.iter().filter_map(|port| Some((mailbox_pid(port)?, port))).collect();
@@ -110,7 +112,8 @@ fn update_mailboxes<'a>(top: &Path, tree: &Tree, top_level: impl Iterator<Item =
         let (Some(pid), path) = (number(name), top.join(name.path())) else { continue };
         let Some(link) = tree.metadata(name).filter(fs::Metadata::is_symlink) else { continue };
         let is_stale = match link.uid() {
-            // A service whose name is a number, unless the agent ended before it gave the link to its user.
+            // A root-owned link is a service with a numeric name, unless the agent exited before it could chown the
+            // link.
             0 => !path.exists(),
             uid => missing.get(&pid).is_none_or(|port| port.uid != uid),
         };
@@ -123,12 +126,12 @@ fn update_mailboxes<'a>(top: &Path, tree: &Tree, top_level: impl Iterator<Item =
     }
     for (pid, port) in missing.into_iter().filter(|(_, port)| port.kind.is_some()) {
         let link = top.join(pid.to_string());
-        // It fails if a service has that name.
+        // This fails if a service already has that name.
         let _ = symlink(port.name.path(), &link).and_then(|()| lchown(&link, Some(port.uid), None));
     }
 }
 
-/// Returns the process whose mailbox a port is.
+/// Returns the PID of the process whose mailbox this port is, if it is a mailbox.
 fn mailbox_pid(port: &Port) -> Option<u32> {
     let pid = number(&port.name).filter(|_| port.uid != 0 && !port.is_fifo())?;
     let is_mailbox = port.name.path() == of_user(port.uid).join(pid.to_string())

@@ -1,4 +1,4 @@
-//! Finding the relay or starting one, and telling it what changes.
+//! Attaches to the relay, starting it if necessary, and sends it updates.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -35,7 +35,7 @@ pub(super) async fn run(
     let mut last_error = String::new();
     loop {
         if let Err(error) = supervisor.step().await {
-            let text = format!("ports of other nodes are out of reach: {error}");
+            let text = format!("ports of other nodes are unreachable: {error}");
             if text != last_error {
                 supervisor.note(text.as_str().into());
             }
@@ -59,13 +59,13 @@ impl Supervisor<'_> {
         let root = &self.registrar.root;
         let attach = Question::Attach(self.orders.settings.node_id, self.orders.trust.clone());
         if let Some(conversation) = control::ask(root, &attach).await? {
-            // It has ended, in whatever way: the next step sees to that.
+            // However the connection ends, the next iteration reattaches or restarts the relay.
             let _ = self.converse(conversation).await;
             sleep(AFTER_AN_END).await;
             return Ok(());
         }
         self.registrar.revise(|listing| listing.relay = None);
-        // One that was killed has left its files, which the next one removes.
+        // A leftover socket means that a relay was killed. Start a new one to remove its files.
         while !self.publish().needs_relays()
             && !self.others.borrow().listings.values().any(|listing| listing.needs_relays())
             && !control::socket(root).exists()
@@ -75,7 +75,7 @@ impl Supervisor<'_> {
         self.start().await
     }
 
-    /// Returns when it answers at its socket, which it says by one byte.
+    /// Starts the relay and waits for the byte that it writes once its control socket is ready.
     async fn start(&self) -> io::Result<()> {
         let Orders { program, log, settings, .. } = self.orders;
         let settings = serde_json::to_string::<Settings>(settings)?;
@@ -123,7 +123,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Has the other nodes hear this one's listing, if it is new.
+    /// Publishes this node's listing to the other nodes if it has changed, and returns it.
     fn publish(&self) -> Listing {
         let own = self.own.borrow().clone();
         self.listings.send_if_modified(|told| {
@@ -133,7 +133,7 @@ impl Supervisor<'_> {
     }
 
     async fn changed(&mut self) {
-        // Their senders are the registrar's.
+        // These cannot fail, because the registrar owns the senders.
         tokio::select! {
             _ = self.own.changed() => {}
             _ = self.others.changed() => {}
@@ -141,12 +141,12 @@ impl Supervisor<'_> {
     }
 
     fn note(&self, text: Text) {
-        // Of a flood the first ones say enough.
+        // If the channel is full, drop the notice: the first ones of a flood are enough.
         let _ = self.notices.try_send(text);
     }
 }
 
 const RETRY: Duration = Duration::from_secs(2);
 
-/// So that a relay that always ends at once does not take a processor.
+/// Delay before restarting the relay, so that one that always exits immediately cannot hog a CPU.
 const AFTER_AN_END: Duration = Duration::from_millis(100);

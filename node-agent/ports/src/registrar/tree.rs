@@ -1,4 +1,4 @@
-//! Finding and opening the files below the directory of this node. Users can change them at any moment, so every access
+//! Finds and opens the files below this node's ports directory. Users can change them at any moment, so every access
 //! goes through [`machine::user_files`].
 
 use std::collections::{BTreeMap, HashMap};
@@ -15,26 +15,26 @@ use rustix::fs::inotify::{self, WatchFlags};
 use crate::names::Name;
 use crate::users::User;
 
-/// The directory of this node.
+/// An open handle to this node's ports directory.
 pub(super) struct Tree {
     top: Handle,
-    /// The owners of the links that were followed so far.
+    /// Cached credentials of the owners of the symlinks followed so far, by uid and gid.
     users: HashMap<(u32, u32), Credentials>,
 }
 
-/// A socket, a FIFO or a symbolic link: what may be a port.
+/// A socket, FIFO or symbolic link, any of which may be a port.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry {
-    /// The owner of the entry itself, also if it is a link.
+    /// Owner of the entry itself; for a symlink, not that of its target.
     pub(super) uid: u32,
     pub(super) inode: u64,
 }
 
-/// The entries in one directory of a user or a service, at any depth.
+/// The entries found in one user or service directory, at any depth.
 #[derive(Default)]
 pub(super) struct Walk {
     pub(super) entries: BTreeMap<Name, Entry>,
-    /// There are more than [`FILES_MAX`] files of any kind, and the rest was not read.
+    /// Whether the walk stopped early, because there are more than [`FILES_MAX`] files of any kind.
     pub(super) is_truncated: bool,
     files: usize,
 }
@@ -44,8 +44,8 @@ impl Tree {
         Ok(Tree { top: Handle::trusted(top)?, users: HashMap::new() })
     }
 
-    /// Opens the socket or the FIFO that a name stands for. A link counts if it leads to a socket, which its owner can
-    /// reach and owns; root's may lead to any socket. It waits for the file system that a link leads to.
+    /// Opens the socket or FIFO that a name refers to. A symlink is followed only to a socket that the link's owner can
+    /// reach and owns; root's links may point to any socket. It waits for the file system that a link leads to.
     pub(super) fn port(&mut self, name: &Name) -> Option<Handle> {
         let entry = self.top.beneath(name.path()).ok()?;
         let (kind, uid, gid) = (entry.metadata().file_type(), entry.metadata().uid(), entry.metadata().gid());
@@ -68,7 +68,7 @@ impl Tree {
         (kind.is_socket() || kind.is_fifo()).then_some(entry)
     }
 
-    /// Returns the names directly in this directory, which only root can make.
+    /// Returns the top-level names in this directory, which only root can create.
     pub(super) fn top_level(&self, watcher: Option<&OwnedFd>) -> Vec<Name> {
         names(&self.top, None, watcher).flatten().collect()
     }
@@ -110,7 +110,7 @@ impl Entry {
     }
 }
 
-/// Lists a directory; `None` stands for a file whose path is no valid name.
+/// Lists a directory. Yields `None` for each file whose path is not a valid port name.
 fn names<'a>(
     directory: &Handle,
     parent: Option<&'a Name>,
@@ -127,5 +127,5 @@ fn names<'a>(
     })
 }
 
-/// The files of any kind that are read below one directory of a user or a service.
+/// Maximum number of files of any kind that are read below one user or service directory.
 pub(super) const FILES_MAX: usize = 2048;

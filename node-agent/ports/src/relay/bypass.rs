@@ -1,8 +1,9 @@
-//! A [direct way](ipc_home::ways) between programs of two homes: each relay stands in for the other home's warden, and sends its own
-//! warden's words up the line.
+//! Sets up a [direct channel](ipc_home::ways) between programs of two homes. Each relay acts as a proxy for the other
+//! home's warden, and forwards its own warden's messages over the relay connection.
 //!
-//! `Held` goes behind all that the program has sent, so whoever hears it has all of that in his socket. From then until its warden has
-//! hung up, a junction leaves the socket alone. Each side says one last word, and no other way begins before both are said.
+//! `Held` is sent after all of the program's data, so when it arrives that data is already in the receiver's socket.
+//! From then until its warden disconnects, the forwarder does not touch the socket. Each side sends one final message,
+//! and no new channel is set up until both have been sent.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -26,24 +27,25 @@ use super::protocol::Frame;
 use crate::end::{Ending, Shape};
 use crate::names::Kind;
 
-/// A junction's part in it.
+/// A forwarder's state for a direct channel.
 #[derive(Default)]
 pub(super) struct Bypass {
-    /// Until this side has said its last word.
+    /// True until this side has sent its final message.
     is_active: watch::Sender<bool>,
-    /// Until the other side has.
+    /// True until the other side has sent its final message.
     is_awaited: Cell<bool>,
     to_warden: RefCell<Option<mpsc::Sender<Word>>>,
     has_said_held: Cell<bool>,
     has_heard_held: Cell<bool>,
 }
 
-/// The conversation with the warden of this node.
+/// The connection to the local home warden.
 struct Warden {
-    /// Without it the warden folds its way, and hangs up.
+    /// Sends messages to the warden. When this is dropped, the warden falls back from the direct channel and
+    /// disconnects.
     told: Option<mpsc::UnboundedSender<Word>>,
     says: mpsc::UnboundedReceiver<Option<Word>>,
-    /// The program's end, for a warden that has not begun itself.
+    /// The program's descriptor and socket inode, for a warden that did not initiate the channel.
     end: Option<(Descriptor, u64)>,
 }
 
@@ -57,12 +59,12 @@ impl Warden {
         if let (Word::Offer { yours, inode, .. }, Some(end)) = (&mut word, self.end) {
             (*yours, *inode) = end;
         }
-        // Of its end the other direction tells.
+        // A disconnect is detected on the receiving side.
         let _ = self.told.as_ref().map(|told| told.send(word).is_ok());
     }
 }
 
-/// Takes the offers of this node's wardens.
+/// Starts accepting direct channel offers from this node's wardens.
 pub(super) fn listen(relay: &Rc<Relay>) -> io::Result<()> {
     let relay = Rc::clone(relay);
     talk::listen(relay.settings.node_id, move |stream, _| {
@@ -86,7 +88,7 @@ impl Bypass {
         !*self.is_active.borrow() && !self.is_awaited.get()
     }
 
-    /// What the program sends, and its end, go behind the words of the way.
+    /// Waits if necessary, so that the program's data and EOF are sent after the direct channel's messages.
     pub(super) async fn before_sending(&self) {
         if self.has_said_held.get() {
             self.over().await;
@@ -94,13 +96,13 @@ impl Bypass {
     }
 
     async fn over(&self) {
-        // The sender is this one's.
+        // This cannot fail, because `self` owns the sender.
         let _ = self.is_active.subscribe().wait_for(|is_active| !is_active).await;
     }
 }
 
 impl Junction {
-    /// Takes a word about a way. All else is given back, once the socket may have it.
+    /// Consumes direct channel messages. Returns any other message, once it may be written to the socket.
     pub(super) async fn sort_out_way(self: &Rc<Junction>, heard: Heard) -> Option<Heard> {
         let bypass = &self.bypass;
         match heard {
@@ -110,7 +112,7 @@ impl Junction {
                 }
                 let to_warden = bypass.to_warden.borrow().clone()?;
                 bypass.has_heard_held.update(|has| has || word == Word::Held);
-                // No warden says more than there is room for.
+                // A warden never sends more messages than the queue holds.
                 let _ = to_warden.try_send(word);
                 None
             }
@@ -129,7 +131,7 @@ impl Junction {
         }
     }
 
-    /// Whether its socket and its line are for nobody else.
+    /// Returns whether this forwarder is the only user of its socket and its relay connection.
     fn is_alone(&self) -> bool {
         !self.is_spliced.get() && Rc::strong_count(&self.end) == 1
     }
@@ -153,7 +155,7 @@ impl Junction {
         });
     }
 
-    /// That of the program at this junction, if it is away.
+    /// Connects to the home warden of this forwarder's program, if that program is away.
     async fn call_warden(&self) -> Option<Warden> {
         let inode = self.end.peer().filter(|_| self.is_alone())?;
         let _alone = self.ticket.relay.looking.lock().await;
@@ -168,14 +170,15 @@ impl Junction {
         Some(Warden::new(talk::call(self.ticket.relay.settings.node_id, warden)?, Some((descriptor, inode))))
     }
 
-    /// Until the warden has hung up.
+    /// Forwards messages between the warden and the other relay until the warden disconnects.
     async fn mediate(&self, mut warden: Warden, mut from_line: mpsc::Receiver<Word>) {
         let Bypass { has_said_held, has_heard_held, .. } = &self.bypass;
         loop {
             let goes_on = tokio::select! {
                 word = warden.says.recv() => match word.flatten() {
                     None => return,
-                    // Nothing is lent yet, and the answer might wait behind messages that the program is kept from reading.
+                    // Give up: nothing is offloaded yet, and the reply could be stuck behind messages that the program
+                    // is kept from reading.
                     Some(Word::Rest(_)) if !has_heard_held.get() => false,
                     Some(Word::Held) if !self.send_all() => false,
                     Some(word) => {
@@ -185,7 +188,7 @@ impl Junction {
                     }
                 },
                 word = from_line.recv() => word.map(|word| warden.tell(word)).is_some(),
-                // More may be on the line than the socket takes.
+                // Give up if delivery is blocked: the relay connection may hold more data than the socket accepts.
                 () = sleep(DELIVERY_MAX), if has_said_held.get() && !has_heard_held.get() => self.onward.try_lock().is_ok(),
             };
             if !goes_on {
@@ -196,7 +199,7 @@ impl Junction {
         while let Some(Some(_)) = warden.says.recv().await {}
     }
 
-    /// All that the program has sent; false if there can be no way.
+    /// Forwards all data that the program has sent. Returns false if a direct channel is not possible.
     fn send_all(&self) -> bool {
         let send = || {
             while let Some(read) = self.end.try_read()? {
@@ -216,7 +219,7 @@ impl Junction {
     }
 }
 
-/// A warden says six.
+/// Capacity of the queue to the warden. A warden sends at most six messages.
 const WORDS_MAX: usize = 8;
 
 const DELIVERY_MAX: Duration = Duration::from_millis(5);

@@ -1,4 +1,5 @@
-//! The mirror of a datagram port. Each sender gets a line, and at the port's home a socket to which the server replies.
+//! The mirror of a datagram port. Each sender gets a relay connection, and a socket at the port's home to which the
+//! server can reply.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -32,7 +33,8 @@ use crate::users::{Party, User};
 use crate::worker::Errand;
 use crate::{blocking, unix};
 
-/// Sockets without an address are one sender, so what a user's programs send one after the other stays in order.
+/// Identifies a datagram sender. A user's unbound sockets count as one sender, so datagrams that the user's programs
+/// send one after another stay in order.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Sender {
     user: User,
@@ -45,12 +47,14 @@ struct Session {
     used_at: Cell<Instant>,
 }
 
-/// Each lasts until its line ends; the kernel does not tell when a sender is gone.
+/// The sessions of one mirror. Each lasts until its relay connection closes, because the kernel does not report that a
+/// sender is gone.
 #[derive(Default)]
 struct Sessions(HashMap<Sender, Weak<Session>>);
 
 pub(super) async fn serve(mirror: &Rc<Mirror>) {
-    // Replies count towards this one buffer until their clients read them. Without the privilege it keeps its size.
+    // Replies count against this one buffer until their clients read them. Without the privilege, the default size
+    // stays.
     let _ = set_socket_send_buffer_size_force(&mirror.socket, UNREAD_REPLY_BYTES);
     let mut sessions = Sessions::default();
     loop {
@@ -63,7 +67,7 @@ pub(super) async fn serve(mirror: &Rc<Mirror>) {
             }
         };
         sent.unwrap_or_else(|error| {
-            mirror.relay.note(format!("a datagram to port {} is lost: {error}", mirror.name))
+            mirror.relay.note(format!("a datagram to port {} was dropped: {error}", mirror.name))
         });
     }
 }
@@ -98,7 +102,8 @@ async fn next(socket: &AsyncFd<Untrusted>) -> io::Result<(Bytes, Received)> {
 impl Sessions {
     async fn send(&mut self, mirror: &Rc<Mirror>, bytes: Bytes, received: Received) -> io::Result<()> {
         let from = received.sender.ok_or(io::ErrorKind::InvalidData)?;
-        // A datagram tells no other groups. The one that matters was checked here, and is again at home.
+        // A datagram carries no supplementary groups. The only relevant one, the port's, was checked here and is
+        // checked again at home.
         let user = User { uid: from.uid, gid: from.gid, groups: vec![mirror.port.gid] };
         let sender = Sender { user, address: received.address };
         let session = match self.0.get(&sender).and_then(Weak::upgrade) {
@@ -117,7 +122,7 @@ impl Sessions {
         self.make_room(mirror, sender.user.uid).await;
         let client = Party::new(&mirror.relay.settings.node_name, pid, sender.user.clone());
         let (line, ticket) = mirror.open(client, Kind::Datagram, !sender.address.is_empty()).await?;
-        // Like a right, an address may lead to any service of this node.
+        // Like a passed descriptor, a reply address may lead to any service on this node.
         let session = Rc::new(Session {
             outlet: line.outlet.clone(),
             ticket: ticket.for_right()?,
@@ -126,13 +131,13 @@ impl Sessions {
         self.0.insert(sender.clone(), Rc::downgrade(&session));
         let (mirror, served) = (Rc::clone(mirror), Rc::clone(&session));
         spawn_local(async move {
-            // The server's next reply is refused, as it is when a sender of its own node is gone.
+            // After a failure the server's next reply is refused, just as when a local sender is gone.
             let _ = served.reply_all(&mirror, &sender, line).await;
         });
         Ok(session)
     }
 
-    /// Makes room for another session of a user, at the expense of that user alone.
+    /// Frees capacity for another session of a user, by closing sessions of that user only.
     async fn make_room(&mut self, mirror: &Mirror, uid: u32) {
         self.end(|_, _| false);
         let count = self.last_uses(uid).count();
@@ -183,7 +188,7 @@ impl Session {
         while let Heard::Message(bytes, rights) = line.hear().await {
             let rights = import::all(rights, &self.ticket).await?;
             let (address, _file) = locate(mirror, sender).await?;
-            // No event tells a socket without a peer that there is room again.
+            // Poll, because an unconnected socket gets no event when the receiver has space again.
             while let Err(errno) = unix::send(
                 &mirror.socket,
                 (&bytes, &rights),
@@ -202,7 +207,8 @@ impl Session {
     }
 }
 
-/// The relay is root, and a sender could put a link to any socket in the place of his own.
+/// Resolves a sender's reply address with the sender's permissions. The relay runs as root, and the sender could
+/// replace its socket file with a symlink to any socket.
 async fn locate(mirror: &Mirror, sender: &Sender) -> io::Result<(SocketAddrUnix, Option<OwnedFd>)> {
     if let [0, name @ ..] = &sender.address[..] {
         return Ok((SocketAddrUnix::new_abstract_name(name)?, None));
@@ -219,13 +225,13 @@ async fn locate(mirror: &Mirror, sender: &Sender) -> io::Result<(SocketAddrUnix,
 /// The number of sessions that one user may have at one port.
 const SESSIONS_MAX: usize = 1024;
 
-/// From so many sessions of a user on, those whose sockets were closed are ended.
+/// Number of sessions of one user from which those with closed sockets are cleaned up.
 const SESSIONS_UNCHECKED: usize = 256;
 
-/// That check lists all sockets of the node, so it is made only after so many new sessions.
+/// Number of new sessions between cleanups, which are expensive because they list all sockets of the node.
 const CHECK_EVERY: usize = 64;
 
-/// The default buffer holds fewer than 300 short replies.
+/// Send buffer size for unread replies. The default buffer holds fewer than 300 short replies.
 const UNREAD_REPLY_BYTES: usize = 4 << 20;
 
 const IDLE_MAX: Duration = Duration::from_secs(600);

@@ -1,4 +1,4 @@
-//! The relay's socket, where the agent tells it of the cluster and users ask about ports.
+//! Serves the relay's control socket, where the agent sends cluster updates and users query ports.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -32,7 +32,7 @@ pub(super) async fn serve(relay: &Rc<Relay>, listener: UnixListener) {
         let Ok(place) = places.claim(caller.uid(), 1) else { continue };
         let relay = Rc::clone(relay);
         spawn_local(async move {
-            // A client that has gone needs no answer.
+            // Ignore errors: a client that has disconnected needs no reply.
             let _ = answer(&relay, caller, &stream).await;
             drop(place);
         });
@@ -73,7 +73,7 @@ async fn answer(relay: &Rc<Relay>, caller: UCred, stream: &ClientStream) -> Resu
     }
 }
 
-/// Names a client only to root, to its own user, and to the process that has its connection.
+/// Identifies a client, but only to root, to the client's own user, and to the process that holds its connection.
 async fn who(relay: &Relay, caller: UCred, inode: u32) -> Option<Party> {
     let client = relay.tickets.client(inode.into())?;
     if [0, client.user.uid].contains(&caller.uid()) {
@@ -116,7 +116,8 @@ async fn usage(relay: &Rc<Relay>, uid: u32, node: NodeId) -> HashMap<Name, Usage
 
 const QUESTIONS_PER_USER_MAX: u64 = 64;
 
-/// The limit for all users together. Root is counted separately, since the agent must always get in.
+/// Limit of concurrent requests for all users together. Root is counted separately, so that the agent can always
+/// connect.
 const QUESTIONS_MAX: u64 = 1024;
 
 const USAGE_MAX: Duration = Duration::from_secs(3);

@@ -1,4 +1,5 @@
-//! Descriptors that a program sends to another node: the relay keeps each, and serves it over a line of its own.
+//! Exports descriptors that a program passes to another node. The relay keeps each one and serves it over its own relay
+//! connection.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -54,7 +55,7 @@ fn end(descriptor: Untrusted, shape: Shape, ticket: Ticket, may_circle: bool) ->
         Shape::PipeReader => Some((id.0, Shape::PipeWriter)),
         Shape::PipeWriter => Some((id.0, Shape::PipeReader)),
     };
-    // Two readers with a byte left unread by each would repeat each other's.
+    // Reuse an existing reader: two readers that each hold back a byte would read each other's byte again.
     let known = ticket.relay.borrowed.borrow().get(&id).and_then(Weak::upgrade);
     let is_first = known.is_none();
     let given = known.map_or_else(|| End::passed(descriptor, shape, ticket.local_uid).map(Rc::new), Ok)?;
@@ -77,11 +78,11 @@ pub(super) fn lend(given: Rc<End>, line: Line, ticket: Ticket, leads: bool) {
     Junction::start(given, line, ticket, Role { leads, hops: 0, is_borrowed: true });
 }
 
-/// Ends that were sent through each other would go round for ever.
+/// Increments the hop count, up to a limit: sockets that were passed through each other would circulate forever.
 pub(super) fn next_hop(hops: u8) -> io::Result<u8> {
     let circles = || {
         io::Error::other(format!(
-            "a descriptor went from node to node {HOPS_MAX} times and reached no program"
+            "a descriptor was forwarded between nodes {HOPS_MAX} times without reaching a program"
         ))
     };
     (hops < HOPS_MAX).then(|| hops + 1).ok_or_else(circles)
@@ -92,7 +93,7 @@ async fn copy(memory: Untrusted, mut line: Line, ticket: Ticket) {
         return ticket.complain(&error);
     }
     drop((memory, ticket));
-    // The stream counts towards the user's share of the link until the other relay has read it.
+    // Wait until the other relay has read the stream, which counts against the user's share of the link until then.
     while let Heard::Word(_) = line.hear().await {}
 }
 
@@ -109,7 +110,7 @@ async fn send_content(memory: &OwnedFd, line: &Line) -> io::Result<()> {
     Ok(())
 }
 
-/// Accepts for whoever has the listener now, until he closes it.
+/// Accepts connections on behalf of the remote holder of the listener, until that process closes it.
 async fn listen(listener: Untrusted, kind: Kind, mut line: Line, ticket: &Ticket) -> io::Result<()> {
     let (listener, outlet) = (readiness::untrusted(listener, false)?, line.outlet.clone());
     tokio::select! {
@@ -128,7 +129,7 @@ async fn accept_all(
         while !unix::is_readable(listener) {
             listener.readable().await?.clear_ready();
         }
-        // Whether it waits is up to a program that has kept a copy.
+        // Accept on a blocking thread: a program that has kept a copy controls whether the listener blocks.
         let copy = Untrusted::new(listener.get_ref().try_clone()?);
         let accept = move || Ok(Untrusted::new(accept_with(copy, SocketFlags::CLOEXEC)?));
         let connection = match blocking::run(parent.local_uid, accept).await {

@@ -1,5 +1,6 @@
-//! FIFOs among the ports. Nothing tells which way a program opens one before the other end is open, so each has one direction: other
-//! nodes read one whose name ends in `.out`, and write any other. Nor does anything tell who opens it, so there it is its owner's alone.
+//! FIFO ports. The direction in which a program opens a FIFO cannot be detected before the other end is open, so each
+//! FIFO has a fixed direction: other nodes read it if its name ends in `.out`, and write it otherwise. The opener
+//! cannot be identified either, so on other nodes only the owner has access.
 
 use std::fs;
 use std::io;
@@ -30,7 +31,7 @@ use crate::names::{Name, Port};
 use crate::users::User;
 use crate::{blocking, unix};
 
-/// Makes the file that stands for one, and serves it.
+/// Creates the local mirror of a remote FIFO and starts serving it.
 pub(super) fn mirror(relay: &Rc<Relay>, name: &Path, home: NodeId, port: &Port) -> io::Result<Served> {
     let mirror = Mirror { relay: Rc::clone(relay), name: name.to_owned(), home, port: port.clone() };
     let (mut file, (served, ended)) = (mirror.make()?, oneshot::channel());
@@ -68,7 +69,7 @@ impl Mirror {
     fn make(&self) -> io::Result<Fifo> {
         let (root, allowed) = (&self.relay.settings.root, allowed_mode(&self.port.name));
         let draft = root.join(".fifo");
-        // One is there only after a failure.
+        // The temporary file exists only after an earlier failure.
         let _ = fs::remove_file(&draft);
         mkfifoat(CWD, &draft, Mode::from_raw_mode(self.port.mode & allowed))?;
         std::os::unix::fs::chown(&draft, Some(self.port.uid), Some(self.port.gid))?;
@@ -78,7 +79,7 @@ impl Mirror {
 
     async fn serve_reader(&self, file: &mut Fifo) -> io::Result<()> {
         let end = file.await_reader().await?;
-        // Were this one opened again at once, its reader might miss the end.
+        // Replace the FIFO: if the same one were reopened immediately, its reader could miss the EOF.
         *file = self.make()?;
         let (_sending, mut receiving) = self.open().await?;
         loop {
@@ -92,10 +93,11 @@ impl Mirror {
         }
     }
 
-    /// One after the other, so that what they write stays in order.
+    /// Serves writers one after another, so that their data stays in order.
     async fn serve_writers(&self, file: &Fifo) -> io::Result<()> {
         let mut reader = file.open(OFlags::RDONLY).await?;
-        // Each read then has whole writes, and is short enough to stay whole at home. It fails if more is in it already.
+        // With a `PIPE_BUF`-sized pipe, each read returns whole writes and can be written atomically at home. This
+        // fails if the pipe already holds more.
         reader = blocking::run(file.uid, move || {
             let _ = rustix::pipe::fcntl_setpipe_size(&reader, libc::PIPE_BUF);
             Ok(reader)
@@ -119,13 +121,14 @@ impl Mirror {
         if let Ok(Some(((), _))) = stream.1.frames.recv().await {
             return Ok(stream);
         }
-        // An older relay has dropped the stream. On a link that has ended this fails, so no other relay gets the request.
+        // An older relay has dropped the stream, so retry with the old request. This fails on a closed link, so no
+        // other relay can get the request.
         drop(stream);
         link.open_claimed(self.relay.await_stream(&link, uid).await, Opening::Fifo(name.clone())).await
     }
 }
 
-/// The home's part. `uid` is the owner of the mirror, which an older relay does not send.
+/// Serves a FIFO at its home. `uid` is the owner of the mirror, which an older relay does not send.
 pub(super) async fn answer(relay: &Rc<Relay>, name: &Name, uid: Option<u32>, mut stream: Stream) {
     let port = format!("{}/{name}", relay.settings.node_name);
     let served = async {
@@ -144,7 +147,7 @@ pub(super) async fn answer(relay: &Rc<Relay>, name: &Name, uid: Option<u32>, mut
             end = file.await_writer(reader) => end?,
             _ = next_piece(&mut stream.1) => return Ok(()),
         };
-        // Or its reader has left, and the writer hears so by EPIPE.
+        // An error means that the remote reader has left; the writer then gets `EPIPE`.
         if send_all(&end, &mut stream).await.is_ok() {
             // Closed first, or the next writer could take this reader for a new one.
             end.close().await?;
@@ -155,7 +158,7 @@ pub(super) async fn answer(relay: &Rc<Relay>, name: &Name, uid: Option<u32>, mut
     served.await.unwrap_or_else(|error| relay.complain(&port, &error));
 }
 
-/// Finds a FIFO of this node, without following links, and checks that it is `owner`'s and that `owner` may open it.
+/// Finds a local FIFO without following symlinks, and checks that `owner` owns it and may open it.
 fn locate(relay: &Relay, name: &Name, owner: &Credentials) -> io::Result<Fifo> {
     let top = Handle::trusted(&relay.settings.root.join(&relay.settings.node_name))?;
     let file = owner.apply(|| top.beneath(name.path()))?;
@@ -169,7 +172,8 @@ fn locate(relay: &Relay, name: &Name, owner: &Credentials) -> io::Result<Fifo> {
     Ok(Fifo { file: Arc::new(file.into()), uid: owner.uid })
 }
 
-/// Their writer has not waited for a reader, so what one reader leaves waits for the next.
+/// Writes the received data to the FIFO. The remote writer did not wait for a reader, so data that one reader leaves is
+/// kept for the next.
 async fn deliver_all(file: &Fifo, stream: &mut Stream) -> io::Result<()> {
     let end = file.await_reader().await?;
     while let Some(bytes) = next_piece(&mut stream.1).await? {
@@ -200,7 +204,7 @@ async fn send_all(end: &End, (sending, receiving): &mut Stream) -> io::Result<()
     }
 }
 
-/// `None` at a clean end.
+/// Receives the next chunk of data. Returns `None` at a clean EOF.
 async fn next_piece(receiving: &mut Receiving) -> io::Result<Option<Bytes>> {
     match receiving.frames.recv().await {
         Ok(Some((Frame::Message(_), bytes))) => Ok(Some(bytes)),
@@ -216,7 +220,7 @@ struct Fifo {
 }
 
 impl Fifo {
-    /// Returns the end to write to.
+    /// Waits until the FIFO has a reader, and returns its write end.
     async fn await_reader(&self) -> io::Result<End> {
         let open = async || match self.open(OFlags::WRONLY).await {
             Err(error) if error.raw_os_error() == Some(libc::ENXIO) => Ok(None),
@@ -225,14 +229,14 @@ impl Fifo {
         End::new(self.until(open).await?.into_inner(), Shape::PipeWriter, self.uid)
     }
 
-    /// Before one has come, a read would give the end of the file.
+    /// Waits until the FIFO has had a writer. Before that, a read would return EOF.
     async fn await_writer(&self, reader: Untrusted) -> io::Result<End> {
         let reader = readiness::untrusted(reader, false)?;
         drop(reader.readable().await?);
         End::new(reader.into_inner().into_inner(), Shape::PipeReader, self.uid)
     }
 
-    /// For what the kernel has no event of.
+    /// Polls `check` with backoff, for conditions that have no kernel event. Fails if the FIFO is removed.
     async fn until<T>(&self, look: impl AsyncFn() -> io::Result<Option<T>>) -> io::Result<T> {
         let mut pause = Duration::from_millis(1);
         loop {
@@ -253,7 +257,7 @@ impl Fifo {
     }
 }
 
-/// The one permission that other nodes use.
+/// Returns the only permission bit that other nodes use: owner read or owner write.
 fn allowed_mode(name: &Name) -> u32 {
     if is_read_afar(name) { 0o400 } else { 0o200 }
 }
@@ -263,6 +267,6 @@ fn is_read_afar(name: &Name) -> bool {
 }
 
 const END: Frame = Frame::HalfClose;
-const BROKEN: &str = "the other node has broken off";
+const BROKEN: &str = "the other node aborted the transfer";
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 const AFTER_FAILURE: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Hostile bytes for a relay: from other relays, in the listings of other agents, and from users at its socket.
+//! Fuzzes the relay's decoders: messages from other relays, listings from other agents, and users' control requests.
 
 use fuzzing::messages::{all, messages};
 use fuzzing::{choice, target};

@@ -1,4 +1,4 @@
-//! What other relays ask of this node's ports.
+//! Handles requests from other relays for this node's ports.
 
 use std::collections::HashMap;
 use std::io;
@@ -39,7 +39,7 @@ pub(super) async fn answer(relay: Rc<Relay>, opening: Opening, mut stream: Strea
                 let mut ticket = relay.admit_in_turn(traffic, line.node(), &client.user).await?;
                 let socket = Untrusted::new(unix::socket(kind)?);
                 if has_address {
-                    // The kernel chooses one, to which the server can reply.
+                    // Autobind, so that the server has an address to reply to.
                     rustix::net::bind(&socket, &SocketAddrUnix::new_unnamed())?;
                 }
                 name_client(&socket, client, &line, &mut ticket)?;
@@ -52,7 +52,7 @@ pub(super) async fn answer(relay: Rc<Relay>, opening: Opening, mut stream: Strea
         }
         Opening::Shortcut(token) => {
             let offer = relay.offers.borrow_mut().remove(&token);
-            // If its line has ended, the other end hears that the old way.
+            // If the offering connection has closed, the other end learns that on the old stream.
             let _ = offer.map(|offer| offer.send(stream).is_ok());
         }
         Opening::Usage => {
@@ -83,7 +83,7 @@ async fn connect(socket: &OwnedFd, path: &Path, name: &Name, ticket: &Ticket) ->
         {
             return Err(rustix::io::Errno::CONNREFUSED.into());
         }
-        // Not every socket that a link leads to is a port.
+        // Check the listing, because not every socket that a symlink points to is a port.
         await_listing(&ticket.relay, name, |port| port.uid == found.uid).await?;
         match ticket.worker.connect(socket, &file).await {
             // The server may have renamed a new socket over this one since it was looked up.
@@ -93,7 +93,8 @@ async fn connect(socket: &OwnedFd, path: &Path, name: &Name, ticket: &Ticket) ->
     }
 }
 
-/// Returns a port of this node once it `matches`. The other node may have received a listing before this relay has.
+/// Waits until a local port is listed and `matches`, and returns it. The other node may have received the listing
+/// before this relay.
 pub(super) async fn await_listing(
     relay: &Relay,
     name: &Name,
@@ -107,10 +108,10 @@ pub(super) async fn await_listing(
             }
         }
     };
-    timeout(LISTED_WITHIN, listed).await.map_err(|_| io::Error::other("it is no port"))
+    timeout(LISTED_WITHIN, listed).await.map_err(|_| io::Error::other("the file is not a listed port"))
 }
 
-/// Connects `socket` to the server at `file`, as the client would.
+/// Connects `socket` to the server at `file` with the client's credentials, and starts forwarding.
 pub(super) async fn join(
     socket: OwnedFd,
     kind: Kind,
@@ -126,13 +127,14 @@ pub(super) async fn join(
     Ok(())
 }
 
-/// Records the client before the server can ask for it, with the node that the link has authenticated.
+/// Records the client before the server can query it, with the node name that the link has authenticated.
 fn name_client(socket: &OwnedFd, client: Party, line: &Line, ticket: &mut Ticket) -> io::Result<()> {
     ticket.name_client(fstat(socket)?.st_ino, Party { node: line.node().into(), ..client });
     Ok(())
 }
 
-/// Reads the descriptors of all processes, so it is done only for somebody who looks, and for one at a time.
+/// Collects the usage of all local ports. This reads the descriptors of every process, so it runs only on request and
+/// never concurrently.
 pub(super) async fn usage(relay: &Relay) -> HashMap<Name, Usage> {
     let mut inspector = Arc::clone(&relay.looking).lock_owned().await;
     let (node, names) = (relay.settings.node_name.clone(), relay.nodes.own_names(relay.settings.node_id));
@@ -172,7 +174,7 @@ pub(super) async fn usage(relay: &Relay) -> HashMap<Name, Usage> {
     spawn_blocking(look).await.unwrap_or_default()
 }
 
-/// The oldest process that holds each socket, by its inode.
+/// Maps each socket inode to the oldest process that holds the socket.
 fn holders(node: &str) -> HashMap<u64, Party> {
     let (mut holders, mut processes) = (HashMap::new(), proc::processes());
     processes.sort_by_key(|process| process.start_ticks);

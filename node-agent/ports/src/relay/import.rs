@@ -1,4 +1,5 @@
-//! Descriptors that come from another node: the program gets one of the same kind, whose other end is the relay's.
+//! Imports descriptors passed from another node. The program gets a descriptor of the same type, whose other end the
+//! relay holds.
 
 use std::fs;
 use std::io;
@@ -45,13 +46,13 @@ pub(super) async fn all(rights: Vec<(Right, Line)>, parent: &Ticket) -> io::Resu
     Ok(descriptors)
 }
 
-/// The relay's, and the program's, which has this shape.
+/// Creates a socket pair or pipe. Returns the relay's end and the program's end, which has the type `end_type`.
 async fn ends(shape: Shape, ticket: &Ticket) -> io::Result<(End, OwnedFd)> {
     let (ours, theirs, opposite) = match shape {
         Shape::Socket(kind) => {
             let [ours, theirs] = ticket.worker.ask(Errand::Pair(kind), &[]).await?;
             let end = End::new(ours, shape, ticket.local_uid)?;
-            // Something to leave unread, so that also a program that never sends can be reset.
+            // Queue one byte to leave unread, so that even a program that never sends can be reset.
             unix::send(&theirs, (&[0], &[] as &[OwnedFd]), None, None)?;
             end.try_read()?;
             return Ok((end, theirs));
@@ -59,12 +60,12 @@ async fn ends(shape: Shape, ticket: &Ticket) -> io::Result<(End, OwnedFd)> {
         Shape::PipeReader => {
             pipe_with(PipeFlags::CLOEXEC).map(|(reader, writer)| (writer, reader, Shape::PipeWriter))?
         }
-        // In packets, so that a short write stays whole among those of other writers.
+        // Use packet mode, so that a short write stays atomic among those of other writers.
         Shape::PipeWriter => pipe_with(PipeFlags::CLOEXEC | PipeFlags::DIRECT)
             .map(|(reader, writer)| (reader, writer, Shape::PipeReader))?,
     };
     ioctl_fionbio(&ours, true)?;
-    // For `/dev/stdin` and its like, which open it anew.
+    // Give the pipe to the user, because paths such as `/dev/stdin` reopen it.
     fchown(&ours, Some(ticket.worker.credentials.uid), None)?;
     Ok((End::new(ours, opposite, ticket.local_uid)?, theirs))
 }
@@ -76,12 +77,12 @@ async fn memory(position: u64, mut line: Line, ticket: &Ticket) -> io::Result<Ow
             Heard::Message(bytes, _) => copy.append(&bytes).await?,
             Heard::Word(_) => {}
             Heard::End(Ending::Clean) => return copy.finish(position),
-            Heard::End(Ending::Reset) => return Err(io::Error::other("a memfd has come only in part")),
+            Heard::End(Ending::Reset) => return Err(io::Error::other("the transfer of a memfd was cut short")),
         }
     }
 }
 
-/// One without a name, to which the relay alone connects.
+/// Creates an unlinked listening socket to which only the relay can connect.
 async fn listener(kind: Kind, line: Line, ticket: Ticket) -> io::Result<OwnedFd> {
     let path = ticket.relay.settings.root.join(".listener");
     let (listener, file) = (unix::bound(kind, &path)?, unix::locate(&path)?);
@@ -103,7 +104,7 @@ async fn connect_all(mut line: Line, kind: Kind, file: &OwnedFd, parent: &Ticket
         }
     });
     loop {
-        // Not while one is being joined: the program may have accepted it, and closed the listener then.
+        // Check for a closed listener only between connections: the program may accept one and then close the listener.
         let heard = tokio::select! {
                     heard = line.hear() => heard,
                     () = &mut closed => return,
@@ -123,5 +124,5 @@ async fn connect_all(mut line: Line, kind: Kind, file: &OwnedFd, parent: &Ticket
     }
 }
 
-/// No event tells that a listener was closed.
+/// Interval for probing the listener, because no event reports that it was closed.
 const PROBE_EVERY: Duration = Duration::from_millis(500);

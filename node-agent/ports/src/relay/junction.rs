@@ -1,4 +1,4 @@
-//! A junction joins an end to a line: what the program sends goes up the line, what comes down is given to the program.
+//! A forwarder copies data in both directions between a program's socket or pipe and a relay connection.
 
 use std::cell::Cell;
 use std::io;
@@ -23,20 +23,22 @@ pub(super) struct Junction {
     pub(super) ticket: Ticket,
     pub(super) role: Role,
     pub(super) state: watch::Sender<State>,
-    /// Where the line goes on once the program has sent its end to another node. Locked while a message is delivered.
+    /// The connection to which incoming data goes after the program has passed its end to another node. Locked while a
+    /// message is delivered.
     pub(super) onward: Mutex<Option<Outlet>>,
-    /// From then on the program's close does not end the line.
+    /// Whether the connection was spliced to another one. If so, a close by the program no longer closes the relay
+    /// connection.
     pub(super) is_spliced: Cell<bool>,
     pub(super) bypass: Bypass,
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct Role {
-    /// It makes the offers of shortcuts; the other end of the line does not.
+    /// Whether this side offers shortcuts. Exactly one end of a relay connection does.
     pub(super) leads: bool,
-    /// Those of the right as which it came.
+    /// Hop count of the passed descriptor that this forwarder was created for.
     pub(super) hops: u8,
-    /// A program gave the end away, and may have kept a copy. Otherwise the relay has made it.
+    /// Whether a program passed this end to the relay and may have kept a copy. Otherwise the relay created it.
     pub(super) is_borrowed: bool,
 }
 
@@ -48,7 +50,7 @@ impl Role {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     Open,
-    /// By the program, and all that it has sent is on the line.
+    /// The program has closed its end, and all its data is queued on the relay connection.
     Closed,
     Over,
 }
@@ -99,7 +101,7 @@ impl Junction {
         }
         let ending = self.end.closed().await?;
         if is_whole {
-            // With both directions shut the program may still be reading.
+            // Release the held data, because a program that has only shut down both directions may still be reading.
             self.end.release()?;
         }
         if !self.is_spliced.get() {
@@ -109,7 +111,8 @@ impl Junction {
         Ok(())
     }
 
-    /// False behind the last message. `may_circle`: a relay may have put it where it was read.
+    /// Forwards one message; returns false at EOF. `may_loop` means that a relay may have written the message, so its
+    /// descriptors' hops are counted.
     pub(super) fn send(&self, read: Read, to: &Outlet, may_circle: bool) -> io::Result<bool> {
         let Read::Message(bytes, rights) = read else { return Ok(false) };
         self.ticket.count(bytes.len());
@@ -135,14 +138,15 @@ impl Junction {
                 ControlFlow::Break(None) => break,
             }
         }
-        // The sender hears of it at once, not behind all that is still to go up.
+        // Drop the receiving side now, so that the sender fails immediately and not after all remaining outbound data.
         drop(line);
-        // The sender of the state is this junction's.
+        // This cannot fail, because the forwarder owns the sender.
         let _ = self.state.subscribe().wait_for(|state| *state != State::Open).await;
         Ok(())
     }
 
-    /// Breaks with the ending of the line, or without one if nobody is left to hear it.
+    /// Delivers one received item to the program. Breaks with the way the connection closed, or with `None` if the
+    /// program has closed its end.
     async fn deliver(&self, heard: Heard, line: &mut Line) -> io::Result<ControlFlow<Option<Ending>>> {
         match heard {
             Heard::Message(bytes, rights) => {

@@ -1,4 +1,4 @@
-//! Which files a node has for the ports of the others: a pure result of what it knows.
+//! Computes which files this node needs for the cluster's ports, as a pure function of the listings.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,11 +13,12 @@ use crate::names::{ALL, ANY, Port};
 pub(super) enum File {
     Socket(NodeId, Port),
     Fifo(NodeId, Port),
-    /// To this path below the directory of all homes.
+    /// A symlink to this path, which is relative to the ports root.
     Link(PathBuf),
 }
 
-/// By their paths below the directory of all homes. None lies below another one, so none is made through a link.
+/// Returns the files by their path relative to the ports root. No path is below another, so no file is created through
+/// a symlink.
 pub(super) fn of<'a>(
     nodes: impl Iterator<Item = &'a Node>,
     (me, own_name): (NodeId, &str),
@@ -47,7 +48,7 @@ pub(super) fn of<'a>(
                     Path::new(ALL).join(port.name.path()).join(&member.name),
                     File::Link(path.clone()),
                 );
-                // Among equals each node has its own favourite.
+                // The last element breaks ties differently on each node, which spreads the load.
                 let rank = (
                     member.distance.is_none(),
                     port.is_busy,

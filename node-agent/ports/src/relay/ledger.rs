@@ -1,4 +1,5 @@
-//! What one end of a line knows: whether every message has arrived, and which way they take. No socket, no clock.
+//! Bookkeeping for one end of a relay connection: whether every message was delivered, and which stream is in use. A
+//! pure state machine.
 
 use std::collections::VecDeque;
 
@@ -10,24 +11,24 @@ use crate::end::Ending;
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     sent: u64,
-    /// As the other end counts them.
+    /// Number of messages received, in the other end's numbering.
     received: u64,
-    /// Received, and not given to anybody.
+    /// Number of messages received but not yet delivered.
     undelivered: u64,
     offered: Option<Token>,
-    /// Offers that were taken, and whose makers still send the old way.
+    /// Tokens of accepted shortcut offers whose senders still use the old stream.
     followed: VecDeque<Token>,
 }
 
-/// What a frame about the route asks of this end.
+/// The action that a routing frame requires from this end.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Turn {
-    /// Our offer was taken: say this, then send and read the new way.
+    /// The peer accepted this end's offer: send this frame, then switch both directions to the new stream.
     Taken(Route),
-    /// Read the way of the oldest offer that we have followed.
+    /// Switch reading to the stream of the oldest accepted offer.
     Arrived,
     Repeated,
-    /// It is for whoever is at the end.
+    /// The frame is not handled here: pass it to the owner of the connection.
     Foreign,
 }
 
@@ -49,22 +50,24 @@ impl Ledger {
         self.undelivered == 1
     }
 
-    /// The last frame of an end that is over; a reset has none.
+    /// Returns the final frame for a closed end. A reset has none.
     pub(super) fn close(&self, ending: Ending) -> Option<Frame> {
         (ending == Ending::Clean && self.undelivered == 0).then_some(Frame::Close { received: self.received })
     }
 
-    /// A message that has crossed the other end's close is lost, and its sender must hear of that.
+    /// Returns how the peer's close ends the connection: with a reset if a message crossed the close and was lost, so
+    /// that its sender finds out.
     pub(super) fn closed(&self, received: u64) -> Ending {
         if received == self.sent { Ending::Clean } else { Ending::Reset }
     }
 
-    /// An offer that was not taken is made again with its token: it may only be slow.
+    /// Returns a shortcut offer. An unanswered offer is repeated with the same token, because the peer may just be
+    /// slow.
     pub(super) fn offer(&mut self, node: NodeId, fresh: impl FnOnce() -> Token) -> Route {
         Route::Offer { node, token: *self.offered.get_or_insert_with(fresh), sent: self.sent }
     }
 
-    /// Takes the offer that was just read; returns the last frame for the old way.
+    /// Accepts the offer that was just received. Returns the last frame for the old stream.
     pub(super) fn follow(&mut self, token: Token, sent: u64) -> Route {
         self.received = sent;
         self.followed.push_back(token);
@@ -101,7 +104,7 @@ mod tests {
         to.deliver();
     }
 
-    /// What `other` hears when `one` closes.
+    /// Returns the kind of close that `other` sees when `one` closes.
     fn ending(one: &Ledger, other: &Ledger) -> Ending {
         match one.close(Ending::Clean) {
             Some(Frame::Close { received }) => other.closed(received),
@@ -134,7 +137,7 @@ mod tests {
         assert_eq!(follower.hear(again), Turn::Repeated);
         pass(&mut leader, &mut follower);
         assert_eq!(ending(&follower, &leader), Ending::Clean);
-        let Turn::Taken(answer) = leader.hear(moved) else { panic!("it was not taken") };
+        let Turn::Taken(answer) = leader.hear(moved) else { panic!("the offer was not accepted") };
         assert_eq!(follower.hear(answer), Turn::Arrived);
         pass(&mut follower, &mut leader);
         assert_eq!(ending(&leader, &follower), Ending::Clean);

@@ -1,4 +1,5 @@
-//! A line: one connection of programs between two relays, on whichever stream it runs at the moment.
+//! A relay connection carries one connection of programs between two relays. A shortcut can move it to another QUIC
+//! stream.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,18 +17,19 @@ use super::protocol::{Frame, Opening, Right, Route, Token};
 use super::ticket::Ticket;
 use crate::end::Ending;
 
-/// Dropped, it makes the other relay's next send fail.
+/// One end of a relay connection. Dropping it makes the other relay's next send fail.
 pub(super) struct Line {
     pub(super) outlet: Outlet,
     inlet: Receiving,
-    /// The stream of whoever takes our offer, and how long it may take behind his word.
+    /// Receives the stream of the relay that accepts this end's offer, with the time that it may lag behind the
+    /// acceptance.
     offered: Option<(oneshot::Receiver<Stream>, Duration)>,
-    /// Those of the offers that we have taken.
+    /// Receiving streams of the offers that this end has accepted.
     followed: VecDeque<Receiving>,
 }
 
 pub(super) enum Heard {
-    /// To be followed by [`Line::delivered`].
+    /// A data message with its passed descriptors. Call [`RelayConnection::mark_delivered`] after delivering it.
     Message(Bytes, Vec<(Right, Line)>),
     Word(Frame),
     End(Ending),
@@ -38,12 +40,12 @@ impl Line {
         Line { outlet: Outlet::new(sending), inlet, offered: None, followed: VecDeque::new() }
     }
 
-    /// The node that it comes from.
+    /// Returns the name of the node at the other end.
     pub(super) fn node(&self) -> &str {
         &self.inlet.link.node.name
     }
 
-    /// Cancelled, it leaves the line of no use.
+    /// Receives the next item. Not cancel-safe: a cancelled call leaves the connection unusable.
     pub(super) async fn hear(&mut self) -> Heard {
         self.next().await.unwrap_or(Heard::End(Ending::Reset))
     }
@@ -70,7 +72,8 @@ impl Line {
                 (Frame::Route(route), _) => route,
                 (word, _) => return Some(Heard::Word(word)),
             };
-            // The count that the answer has and the change of the way must be one step.
+            // Wait for the new stream first: computing the reply's message count and switching streams must be one
+            // atomic step.
             let is_ours = self.outlet.ledger().has_offered(route);
             let taker = match self.offered.take_if(|_| is_ours) {
                 Some((stream, patience)) => Some(timeout(patience, stream).await.ok()?.ok()?),
@@ -91,7 +94,8 @@ impl Line {
         None
     }
 
-    /// Does the part of an end in taking a detour out. Where the two cannot reach each other, it stays.
+    /// Performs this end's part in replacing a detour by a shortcut. The detour stays if the two ends cannot reach each
+    /// other.
     pub(super) async fn reroute(&mut self, ticket: &Ticket, route: Route, leads: bool) {
         let relay = &ticket.relay;
         match route {

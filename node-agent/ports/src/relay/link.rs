@@ -21,16 +21,16 @@ use crate::control::Member;
 
 pub(super) struct Link {
     pub(super) connection: Connection,
-    /// As it was known when the link was made.
+    /// The peer node, as it was known when the link was established.
     pub(super) node: Member,
     next_number: Cell<u64>,
     knows_ways: Cell<bool>,
-    /// The streams that this relay has opened.
+    /// Per-user accounting of the streams that this relay has opened.
     streams: Shares,
-    /// Streams of rights whose message was not read yet, by their parent's number and their own.
+    /// Streams of passed descriptors whose message has not been read yet, by parent stream number and own number.
     unclaimed: RefCell<HashMap<(u64, u64), Stream>>,
     arrived: Notify,
-    /// Streams that nobody reads any more: their rights will never be claimed.
+    /// Numbers of the streams that are no longer read. Their passed descriptors will never be claimed.
     ended: RefCell<RangeInclusiveSet<u64>>,
 }
 
@@ -70,21 +70,22 @@ impl Link {
     pub(super) fn try_claim(&self, uid: u32) -> io::Result<Claim> {
         self.streams.claim(uid, 1).map_err(|Exceeded { held, .. }| {
             io::Error::other(format!(
-                "{} has {held} connections and rights to {}, and the rest is kept for other users",
+                "{} has {held} connections and passed descriptors to {}, and the rest is kept for \
+                 other users",
                 user_name(uid),
                 self.node.name
             ))
         })
     }
 
-    /// Waits until a user's share of the link has room for a stream.
+    /// Waits until the user's share of the link has capacity for a stream, and claims it.
     pub(super) async fn claim(&self, uid: u32) -> Claim {
         self.streams.wait(uid).await
     }
 
     pub(super) async fn open_claimed(self: &Rc<Link>, claim: Claim, opening: Opening) -> io::Result<Stream> {
         let place = Rc::new(claim);
-        let full = |_| io::Error::other(format!("too many connections go to {}", self.node.name));
+        let full = |_| io::Error::other(format!("too many connections to {}", self.node.name));
         let opened = timeout(STREAM_WAIT_MAX, self.connection.open(Channel::Ports)).await.map_err(full)?;
         let (mut sender, receiver) = opened.map_err(io::Error::other)?;
         let number = self.next_number.replace(self.next_number.get() + 1);
@@ -92,9 +93,9 @@ impl Link {
         Ok(self.stream(number, sender, receiver, Some(place)))
     }
 
-    /// Takes the streams that the other relay opens, until the link is over.
+    /// Accepts the streams that the other relay opens, until the link closes.
     pub(super) async fn serve(self: &Rc<Link>, take: impl Fn(Opening, Stream) + Clone + 'static) {
-        // Or the link is over.
+        // Announce support for direct channels. This fails only if the link has closed.
         let _ = self.open_claimed(self.claim(0).await, Opening::KnowsWays).await;
         while let Some((_, sender, mut receiver)) = self.connection.accept().await {
             let (link, take) = (Rc::clone(self), take.clone());
@@ -134,8 +135,8 @@ impl Sending {
         self.link.knows_ways.get()
     }
 
-    /// A stream for a right that the next message names by this number. Waits for a place in the user's share, which slows down a
-    /// sender whose receiver is behind.
+    /// Opens a stream for a passed descriptor, and returns it with the number by which the next message refers to it.
+    /// Waiting for the user's share throttles a sender whose receiver is behind.
     pub(super) async fn branch(&self, uid: u32) -> io::Result<(u64, Stream)> {
         let claim = timeout(STREAM_WAIT_MAX, self.link.claim(uid)).await?;
         let stream = self.link.open_claimed(claim, Opening::Right { parent: self.number }).await?;
@@ -144,7 +145,7 @@ impl Sending {
 }
 
 impl Receiving {
-    /// The stream of a right that the last message has named; `None` if the link is over.
+    /// Waits for the stream of a descriptor that the last message referred to. Returns `None` if the link has closed.
     pub(super) async fn claim(&self, number: u64) -> Option<Stream> {
         loop {
             let stream = self.link.unclaimed.borrow_mut().remove(&(self.number, number));
@@ -159,14 +160,15 @@ impl Receiving {
 impl Drop for Receiving {
     fn drop(&mut self) {
         self.link.ended.borrow_mut().insert(self.number..=self.number);
-        // Dropped behind the borrow, since each of them comes here, too.
+        // Drop the orphans after the borrow ends, because each of them runs this destructor too.
         let _orphans: Vec<_> =
             self.link.unclaimed.borrow_mut().extract_if(|(parent, _), _| *parent == self.number).collect();
     }
 }
 
-/// The peer allows 4000, but QUIC returns the credit for closed streams only in steps of an eighth.
+/// Maximum number of streams opened on a link. The peer allows 4000, but QUIC returns credit for closed streams only in
+/// steps of an eighth.
 const STREAMS_MAX: u64 = 3500;
 
-/// For a place among the streams of a link.
+/// Maximum time to wait for a free stream on a link.
 const STREAM_WAIT_MAX: Duration = Duration::from_secs(10);

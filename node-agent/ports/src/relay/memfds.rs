@@ -1,7 +1,7 @@
-//! Copies of sealed memfds that come from other nodes.
+//! Local copies of sealed memfds passed from other nodes.
 //!
-//! A copy takes this node's memory until the last program has closed and unmapped it, so it counts towards its user's share for
-//! as long. inotify reports when that has happened.
+//! A copy uses this node's memory until the last program has closed and unmapped it, so it counts against its user's
+//! share until then. inotify reports when that happens.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
@@ -21,18 +21,18 @@ use tokio::time::sleep;
 
 use crate::unix;
 
-/// The account of all copies that exist.
+/// Accounting for all existing memfd copies.
 pub(super) struct Memfds {
     bytes: Shares,
     count: Shares,
-    /// How long a copy waits for the user's earlier ones to be closed.
+    /// How long a new copy waits for the user's earlier copies to be closed.
     patience: Duration,
     watcher: OnceCell<OwnedFd>,
-    /// By watch descriptor.
+    /// The claims of delivered copies, by inotify watch descriptor.
     delivered: RefCell<HashMap<i32, [Claim; 2]>>,
 }
 
-/// A copy that is being written.
+/// A memfd copy that is still being written.
 pub(super) struct Draft<'a> {
     memfds: &'a Memfds,
     uid: u32,
@@ -68,7 +68,7 @@ impl Memfds {
         Ok(Draft { memfds: self, uid, file, length: 0, bytes, place })
     }
 
-    /// Releases the claims of copies that are gone.
+    /// Releases the claims of copies that have been closed.
     pub(super) fn collect(&self) {
         let Some(watcher) = self.watcher.get() else { return };
         let mut buffer = [MaybeUninit::uninit(); 1024];
@@ -79,7 +79,7 @@ impl Memfds {
         }
     }
 
-    /// Waiting slows down a sender whose receiver is merely behind.
+    /// Retries `claim` until it succeeds or times out. Waiting throttles a sender whose receiver is merely behind.
     async fn when_free<T>(&self, mut claim: impl FnMut() -> Result<T, Exceeded>) -> Result<T, Exceeded> {
         let began = Instant::now();
         loop {
@@ -150,11 +150,11 @@ impl Draft<'_> {
     }
 }
 
-const ADVICE: &str = "close those that were received";
+const ADVICE: &str = "close the memfds that were already received";
 
 static ZEROS: [u8; 4096] = [0; 4096];
 
-/// Each copy causes two events, and an inotify queue holds 16384 by default.
+/// Maximum number of copies. Each causes two events, and an inotify queue holds 16384 by default.
 const COUNT_MAX: u64 = 8000;
 const COUNT_PER_USER_MAX: u64 = 2000;
 

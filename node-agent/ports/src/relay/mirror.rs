@@ -1,4 +1,4 @@
-//! A socket of this node that stands for a port of another home, and forwards its clients.
+//! Mirrors: local sockets that represent the ports of other nodes and forward their clients.
 
 use std::collections::HashMap;
 use std::io;
@@ -29,20 +29,20 @@ use crate::names::{Kind, Port};
 use crate::users::{Party, User};
 use crate::worker::Worker;
 
-/// A socket that stands for a port of another home.
+/// A local socket that represents a port of another node.
 pub(super) struct Mirror {
     pub(super) relay: Rc<Relay>,
     pub(super) socket: AsyncFd<Untrusted>,
     pub(super) port: Port,
-    /// `HOME/NAME`.
+    /// Full port name, `HOME/NAME`.
     pub(super) name: String,
     home: NodeId,
     owner: User,
-    /// The process that clients see at the other end.
+    /// The worker process that clients see as their peer.
     _listener: Rc<Worker>,
 }
 
-/// Dropped, it ends the task that serves a mirror.
+/// Handle to the task that serves a mirror. Dropping it stops the task.
 pub(super) type Served = oneshot::Sender<()>;
 
 impl Mirror {
@@ -76,7 +76,7 @@ impl Mirror {
         Ok(served)
     }
 
-    /// Returns the owner of a port, with the group that this node allows that user.
+    /// Returns the owner of a port, with a group that this node allows for that user.
     pub(super) fn owner(port: &Port) -> User {
         User { uid: port.uid, gid: port.gid, groups: Vec::new() }.here()
     }
@@ -85,7 +85,7 @@ impl Mirror {
         let mut stalls = HashMap::new();
         loop {
             let accepted = self.socket.async_io(Interest::READABLE, |socket| {
-                // Once the backlog is empty, nobody has been kept waiting.
+                // Once the backlog is empty no client is being held up, so reset the stall times.
                 let accepted = accept_with(socket, SocketFlags::CLOEXEC).inspect_err(|_| stalls.clear());
                 Ok(Untrusted::new(accepted?))
             });
@@ -102,10 +102,11 @@ impl Mirror {
         }
     }
 
-    /// A client may have sent its data and gone already, so a connection that was accepted must not be dropped. While its
-    /// user's queue is full this does not return: the backlog fills, and `connect` blocks as it does at a slow server.
+    /// Queues an accepted connection for forwarding. It must not be dropped, because the client may already have sent
+    /// its data and exited. While the user's queue is full this does not return, so the backlog fills and `connect`
+    /// blocks as it does with a slow server.
     ///
-    /// `stalls` has, for each user, the time for which that has held up the present backlog.
+    /// `stalls` records for how long each user has held up the current backlog in this way.
     async fn enqueue(
         self: &Rc<Mirror>,
         connection: Untrusted,
@@ -142,7 +143,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Whether other users may connect, and would be served at once if the mirror accepted them.
+    /// Returns whether other users may connect and would be served immediately if the mirror accepted them.
     fn could_serve_others(&self) -> bool {
         self.relay.nodes.is_reachable(self.home)
             && (self.relay.nodes.port(self.home, &self.port.name))
@@ -191,7 +192,7 @@ impl Mirror {
         let opening = Opening::Connect { name: self.port.name.clone(), kind, client, has_address };
         let link = self.relay.await_link(self.home).await?;
         let claim = match kind {
-            // One task serves all senders of datagrams, so it must not wait for one of them.
+            // One task serves all datagram senders, so it must not block for one of them.
             Kind::Datagram => link.try_claim(ticket.uid())?,
             _ => self.relay.await_stream(&link, ticket.uid()).await,
         };
@@ -201,6 +202,6 @@ impl Mirror {
 
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How long, in total, a user without a free place may keep other users from a port.
+/// Total time for which a user without a free slot may block other users of a port.
 const STALL_MAX: Duration = Duration::from_secs(10);
 const STALL_CHECK: Duration = Duration::from_millis(250);

@@ -1,7 +1,7 @@
-//! Keeps the files for the ports of other homes as the [layout](super::layout) says.
+//! Keeps the files for other nodes' ports in sync with the [layout](super::layout).
 //!
-//! A listening socket needs a worker of its owner, who can stop that process. So each owner's sockets are prepared by a
-//! task of their own, and the loop that installs them waits for no worker.
+//! A listening socket needs a worker process of its owner, and the owner can stop that process. So each owner's sockets
+//! are prepared by a separate task, and the loop that installs them never waits for a worker.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, Permissions};
@@ -24,28 +24,28 @@ use crate::registrar::directory;
 use crate::unix;
 use crate::worker::{Errand, Worker};
 
-/// All paths are relative to the directory of all homes.
+/// The mirror files that exist or are pending. All paths are relative to the ports root.
 struct Files<'a> {
     relay: &'a Rc<Relay>,
     made: BTreeMap<PathBuf, (File, Option<Served>)>,
-    /// When the last attempt failed.
+    /// Time of the last failed attempt to create each file.
     failed: HashMap<PathBuf, Instant>,
     /// The owners for whom a task is preparing listeners.
     preparing: HashSet<u32>,
     tasks: JoinSet<(u32, Prepared)>,
 }
 
-/// Listeners, with the ports that they were made for.
+/// Prepared listeners, each with the port that it was created for.
 type Prepared = HashMap<PathBuf, (Port, io::Result<Listener>)>;
 
-/// A socket that listens, and does not have its final name yet.
+/// A listening socket that does not have its final name yet.
 struct Listener {
     socket: OwnedFd,
     draft: Draft,
     worker: Rc<Worker>,
 }
 
-/// A temporary name, so that nobody finds a file half done. A file that still has it is removed with it.
+/// A temporary path that hides a half-initialized file. Dropping it removes the file unless that was renamed.
 struct Draft(PathBuf);
 
 pub(super) async fn keep(relay: &Rc<Relay>) {
@@ -61,7 +61,7 @@ pub(super) async fn keep(relay: &Rc<Relay>) {
         let others = std::iter::from_fn(|| files.tasks.try_join_next());
         let mut prepared = Prepared::new();
         for task in finished.into_iter().chain(others) {
-            let (uid, listeners) = Result::expect(task, "preparing a listener does not panic");
+            let (uid, listeners) = Result::expect(task, "the task that prepares listeners must not panic");
             files.preparing.remove(&uid);
             prepared.extend(listeners);
         }
@@ -74,7 +74,7 @@ pub(super) async fn keep(relay: &Rc<Relay>) {
     }
 }
 
-/// Removes the files of all other homes, and the drafts of a relay that was killed.
+/// Removes the files of all other nodes, and temporary files left by a killed relay.
 pub(super) fn sweep(root: &Path) -> io::Result<()> {
     let own = root.join(HOME).read_link()?;
     for entry in fs::read_dir(root)?.flatten().filter(|entry| entry.file_name() != own) {
@@ -92,13 +92,14 @@ impl Files<'_> {
         let Settings { root, node_id, node_name, .. } = &self.relay.settings;
         let wanted = layout::of(self.relay.nodes.known.borrow().values(), (*node_id, node_name));
         for (path, _) in self.made.extract_if(.., |path, _| !wanted.contains_key(path)) {
-            // Directories that have other files stay.
+            // Remove the file and any parent directories that become empty.
             let _ = fs::remove_file(root.join(&path));
             let _ = path.ancestors().skip(1).try_for_each(|directory| fs::remove_dir(root.join(directory)));
         }
         self.failed.retain(|_, at| at.elapsed() < RETRY);
         let mut to_prepare: HashMap<u32, Vec<(PathBuf, Port)>> = HashMap::new();
-        // Links come last, and wait for their targets: a client that finds one finds its server alive.
+        // Create symlinks last, and only once their targets exist, so that a client that finds one reaches a live
+        // server.
         let (links, others): (Vec<_>, Vec<_>) =
             wanted.iter().partition(|(_, file)| matches!(file, File::Link(_)));
         for (path, file) in others.into_iter().chain(links) {
@@ -131,7 +132,7 @@ impl Files<'_> {
             match done {
                 Ok(served) => drop(self.made.insert(path.clone(), (file.clone(), served))),
                 Err(error) => {
-                    self.relay.note(format!("port {} is missing here: {error}", path.display()));
+                    self.relay.note(format!("cannot create the mirror of port {}: {error}", path.display()));
                     self.failed.insert(path.clone(), Instant::now());
                 }
             }
@@ -149,8 +150,9 @@ impl Files<'_> {
     }
 }
 
-/// Whether a mirror goes on serving a port that has changed. Replacing it would reset the connections in its backlog, and
-/// home looks the name up for each of them. The senders of datagrams, in contrast, stay connected to the former server.
+/// Returns whether an existing mirror can keep serving a changed port. Replacing it would reset the connections in its
+/// backlog, and home resolves the name for each connection anyway. Datagram senders, in contrast, stay connected to the
+/// previous server.
 fn can_stay(former: &File, file: &File) -> bool {
     let (File::Socket(former_home, former), File::Socket(home, port)) = (former, file) else { return false };
     former_home == home && is_alike(former, port) && (listens(port) || former.inode == port.inode)
@@ -179,7 +181,7 @@ async fn prepare(relay: &Relay, ports: Vec<(PathBuf, Port)>) -> Prepared {
     prepared
 }
 
-/// Makes a file for which no worker has to be asked.
+/// Creates a file that needs no request to a worker.
 fn make(relay: &Rc<Relay>, name: &Path, file: &File) -> io::Result<Option<Served>> {
     let path = relay.settings.root.join(name);
     path.parent().map(directory::make).transpose()?;
@@ -192,7 +194,7 @@ fn make(relay: &Rc<Relay>, name: &Path, file: &File) -> io::Result<Option<Served
         }
         File::Socket(home, port) if port.kind == Some(Kind::Datagram) => {
             let worker = relay.tickets.worker(&Mirror::owner(port))?;
-            // No draft: replies come from the name that the socket was bound to.
+            // Bind to the final path directly, because replies carry the name that the socket was bound to.
             let socket = unix::bound(Kind::Datagram, &path)?;
             rustix::net::sockopt::set_socket_passcred(&socket, true)?;
             set_permissions(&path, port)?;
@@ -226,7 +228,7 @@ impl Draft {
 
 impl Drop for Draft {
     fn drop(&mut self) {
-        // No file has the name once it is installed.
+        // After `install` the temporary path no longer exists, and this fails harmlessly.
         let _ = fs::remove_file(&self.0);
     }
 }

@@ -1,11 +1,11 @@
-//! The relay: one process of each node that joins programs to the ports of other homes.
+//! The relay: one process on each node that connects programs to the ports of other nodes.
 //!
 //! ```text
-//! client ── mirror ── junction ══ line ══ junction ── server
+//! client ── mirror ── forwarder ══ relay connection ══ forwarder ── server
 //!           its node's relay      QUIC    home's relay
 //! ```
-//! It runs while the cluster has a port, on one thread. Connections go on without the agent, which only brings news of
-//! names and of the other relays' keys.
+//! The relay is single-threaded and runs while the cluster has any port. Connections survive without the agent, which
+//! only supplies updates of port names and of the other relays' keys.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -68,22 +68,22 @@ mod protocol;
 mod splice;
 mod ticket;
 
-/// What a relay is started with.
+/// Startup settings of a relay.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Settings {
-    /// The directory of all homes.
+    /// The ports root, which has a directory for each node.
     pub root: PathBuf,
-    /// Where it is written down which control group it has gone to.
+    /// Directory for the relay's lock file and the record of the cgroup that it has moved to.
     pub records: PathBuf,
-    /// This node.
+    /// This node's ID.
     pub node_id: NodeId,
-    /// This node.
+    /// This node's name.
     pub node_name: String,
-    /// What its UDP socket is bound to.
+    /// IP address to bind the relay's UDP socket to.
     pub ip: IpAddr,
-    /// It takes one of them.
+    /// UDP ports from which the relay picks one.
     pub udp_ports: RangeInclusive<u16>,
-    /// How long connections outlast a silent node.
+    /// How long connections survive while the other node is unreachable.
     pub lease: Duration,
 }
 
@@ -94,37 +94,38 @@ struct Relay {
     nodes: nodes::Nodes,
     tickets: ticket::Tickets,
     memfds: memfds::Memfds,
-    /// By these it knows a descriptor whose other end is its own.
+    /// The forwarders by their local end, used to recognize a passed descriptor whose other end the relay holds.
     ends: RefCell<HashMap<EndId, Weak<Junction>>>,
-    /// Ends that programs have given away.
+    /// Socket and pipe ends that programs have passed to other nodes.
     borrowed: RefCell<HashMap<EndId, Weak<End>>>,
-    /// Shortcuts that were offered and not taken yet.
+    /// Shortcuts that were offered but not accepted yet.
     offers: RefCell<HashMap<protocol::Token, oneshot::Sender<link::Stream>>>,
-    /// Held while the usage of the ports is found out.
+    /// Lock that serializes scans of all processes' descriptors.
     looking: Arc<Mutex<Inspector>>,
-    /// This machine has left its cluster, and is another node.
+    /// Signalled when this machine has left its cluster and has a new node ID, which stops the relay.
     dismissed: Notify,
-    /// What was noted lately, and when.
+    /// Recently sent notices with their times, used to suppress duplicates.
     noted: RefCell<HashMap<String, Instant>>,
-    /// Hears of each short message: the next one may follow sooner than a thread wakes.
+    /// Signalled for each short message to keep the relay spinning, since the next one may arrive faster than a thread
+    /// wakes up.
     alert: mpsc::UnboundedSender<()>,
     notices: mpsc::Sender<Text>,
-    /// Their other end; held while an agent is attached.
+    /// Receiving end of `notices`; locked while an agent is attached.
     agent: Mutex<mpsc::Receiver<Text>>,
 }
 
-/// Runs the verb until it is not needed, or until SIGTERM. A line on standard output says that it serves.
+/// Runs the relay until it is no longer needed or receives SIGTERM. Writes a line to standard output when it is ready.
 ///
 /// # Errors
-/// When another relay runs, or a socket cannot be opened.
+/// Fails if another relay is running or a socket cannot be opened.
 pub fn main(settings: &Settings) -> io::Result<()> {
     let lock = File::create(settings.records.join("relay.lock"))?;
-    lock.try_lock().map_err(|_| io::Error::other("another relay is still there"))?;
+    lock.try_lock().map_err(|_| io::Error::other("another relay is already running"))?;
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().max_blocking_threads(2 * blocking::THREADS_MAX).build()?;
     sweep(settings)?;
     let tasks = LocalSet::new();
-    // As a task it is polled only when it is woken itself, not with each message.
+    // As a separate task, `serve` is polled only when it is woken itself, not for every message.
     let served = tasks.block_on(&runtime, tasks.spawn_local(serve(settings.clone())))?;
     runtime.block_on(async { drop(tasks) });
     runtime.shutdown_background();
@@ -165,10 +166,10 @@ async fn serve(settings: Settings) -> io::Result<()> {
         agent: Mutex::new(agent),
     });
     if let Err(error) = node_ports::serve(&relay, &own_ports(&relay.settings)) {
-        relay.note(format!("the ports below {OF_THE_NODE}/ are missing: {error}"));
+        relay.note(format!("cannot serve the ports below {OF_THE_NODE}/: {error}"));
     }
     if let Err(error) = bypass::listen(&relay) {
-        relay.note(format!("ports of other homes have no direct ways: {error}"));
+        relay.note(format!("direct channels to ports of other nodes are unavailable: {error}"));
     }
     writeln!(io::stdout())?;
     tokio::select! {
@@ -193,7 +194,7 @@ impl Relay {
             self.offers.borrow_mut().retain(|_, offer| !offer.is_closed());
             self.noted.borrow_mut().retain(|_, at| at.elapsed() < NOTED_FOR);
             if let Err(error) = self.endpoint.follow_address() {
-                self.note(format!("the relay has lost its address: {}", chain(&error)));
+                self.note(format!("the relay has lost its IP address: {}", chain(&error)));
             }
             if self.agent.try_lock().is_err() {
                 attached_at = Instant::now();
@@ -211,7 +212,7 @@ impl Relay {
         self.note(format!("a connection to port {port} was reset: {error}"));
     }
 
-    /// Tells the users, but not the same again and again.
+    /// Sends a notice to the event log, suppressing recent duplicates.
     fn note(&self, text: String) {
         let mut noted = self.noted.borrow_mut();
         if noted.len() < NOTED_MAX
@@ -223,10 +224,11 @@ impl Relay {
     }
 }
 
-/// Removes all that a relay makes; its socket last, by which the agent knows that something is left.
+/// Removes all files that a relay creates. The control socket goes last, because it shows the agent that cleanup is
+/// still needed.
 fn sweep(settings: &Settings) -> io::Result<()> {
     mirror_files::sweep(&settings.root)?;
-    // After a clean end they are not there.
+    // These do not exist after a clean exit.
     let _ = fs::remove_dir_all(own_ports(settings));
     let _ = fs::remove_file(control::socket(&settings.root));
     Ok(())
@@ -238,7 +240,7 @@ fn own_ports(settings: &Settings) -> PathBuf {
 
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
-/// After a cut the next packet comes no later than this.
+/// Keep-alive interval, which bounds the delay until the next packet after a network outage.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 const NOTED_MAX: usize = 16;

@@ -1,4 +1,4 @@
-//! `HOME/node/...`: what a node tells of itself, to calls like any other.
+//! `HOME/node/...`: ordinary request/reply ports that report information about a node.
 
 use std::fs;
 use std::io;
@@ -19,7 +19,7 @@ use tokio::task::spawn_local;
 use super::Relay;
 use crate::registrar::directory;
 
-/// Serves them in `directory` for as long as this process runs.
+/// Serves the node information ports in `directory` for the lifetime of this process.
 pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
     directory::make(directory)?;
     let (places, relay) = (Shares::new(CLIENTS_MAX, CLIENTS_PER_USER_MAX), Rc::clone(relay));
@@ -48,12 +48,12 @@ pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
                     continue;
                 };
                 match places.claim(uid, 1) {
-                    // If closing the connection blocks, it holds this user's place only.
+                    // If closing the connection blocks, it only ties up a slot of this user.
                     Ok(place) => drop(std::thread::Builder::new().spawn(move || {
                         let _ = answer(Port(client.into_inner()), tell);
                         drop(place);
                     })),
-                    // One report of a flood is enough.
+                    // Drop the report if one is pending: one report of a flood is enough.
                     Err(exceeded) => drop(refusals.try_send((uid, exceeded))),
                 }
             }
@@ -64,7 +64,7 @@ pub(super) fn serve(relay: &Rc<Relay>, directory: &Path) -> io::Result<()> {
 
 fn answer(client: Port, tell: fn() -> Value) -> io::Result<()> {
     client.set_timeout(Some(IDLE_MAX))?;
-    // What is asked does not matter, so neither a body nor a right is taken in.
+    // The request's content is irrelevant, so its body and any passed descriptors are discarded.
     while rustix::io::read(&client, &mut [0])? > 0 {
         client.send(format!("{}\n", tell()).as_bytes(), &[])?;
     }
@@ -96,7 +96,7 @@ fn device() -> Value {
     json!({ "processors": processors, "disks": names("/sys/block"), "interfaces": names("/sys/class/net") })
 }
 
-/// Each has a thread.
+/// Maximum number of clients. Each has its own thread.
 const CLIENTS_MAX: u64 = 256;
 const CLIENTS_PER_USER_MAX: u64 = 32;
 const IDLE_MAX: Duration = Duration::from_secs(60);

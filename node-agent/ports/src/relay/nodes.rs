@@ -1,4 +1,4 @@
-//! The nodes as the agent has told them, and the links to their relays.
+//! The cluster's nodes as reported by the agent, and the links to their relays.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ pub(super) struct Nodes {
 pub(super) struct Node {
     pub(super) member: Member,
     pub(super) listing: Listing,
-    /// Neither its agent nor its relay has answered for the lease.
+    /// Whether neither the node's agent nor its relay has responded for the duration of the lease.
     pub(super) is_lost: bool,
     heard_at: Instant,
     links: Vec<Rc<Link>>,
@@ -59,7 +59,7 @@ impl Nodes {
         self.known.borrow().get(&home)?.listing.ports.iter().find(|port| port.name == *name).cloned()
     }
 
-    /// Returns whether the agent of a node answers.
+    /// Returns whether a node's agent responds.
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {
         self.known.borrow().get(&node).is_some_and(|node| node.member.distance.is_some())
     }
@@ -74,7 +74,7 @@ impl Nodes {
             .collect()
     }
 
-    /// Once a second; false if no node has a port.
+    /// Drops closed links and detects lost nodes; called once a second. Returns false if no node has a port.
     pub(super) fn tidy(&self, lease: Duration) -> bool {
         let mut known = self.known.borrow_mut();
         for node in known.values_mut() {
@@ -116,10 +116,10 @@ impl Relay {
         self.nodes.changed.notify_one();
     }
 
-    /// Its connections are reset at once, not after the lease.
+    /// Closes the links to a node's relay, which resets its connections immediately and not after the lease.
     fn hang_up(&self, node: &Node) {
         node.key().into_iter().for_each(|key| self.endpoint.disallow(key));
-        node.links.iter().for_each(|link| link.connection.close(CODE_DONE, "its relay is gone"));
+        node.links.iter().for_each(|link| link.connection.close(CODE_DONE, "the relay has exited or was replaced"));
     }
 
     pub(super) async fn accept_links(self: &Rc<Relay>) {
@@ -139,7 +139,7 @@ impl Relay {
         link.open_claimed(link.try_claim(uid)?, opening).await
     }
 
-    /// Waits for a stream in a user's share of a link, and reports it if none is free.
+    /// Claims a stream from the user's share of a link. If none is free, reports that and waits.
     pub(super) async fn await_stream(&self, link: &Link, uid: u32) -> Claim {
         match link.try_claim(uid) {
             Ok(claim) => return claim,
@@ -148,9 +148,9 @@ impl Relay {
         link.claim(uid).await
     }
 
-    /// Returns the link to a node once there is one.
+    /// Returns the link to a node, dialing until it is established or times out.
     pub(super) async fn await_link(self: &Rc<Relay>, node: NodeId) -> io::Result<Rc<Link>> {
-        // It may be starting, or not have heard of our key yet.
+        // Retry, because the other relay may still be starting or may not know this relay's key yet.
         let link = async {
             loop {
                 match self.link(node).await {
@@ -160,7 +160,7 @@ impl Relay {
             }
         };
         let silent =
-            |_| io::Error::other("the relay of its home does not answer; homing doctor tries the way there");
+            |_| io::Error::other("the relay at the port's home does not respond; run homing doctor to test the network path");
         timeout(DIAL_MAX, link).await.map_err(silent)
     }
 
@@ -205,5 +205,5 @@ const DIAL_MAX: Duration = Duration::from_secs(15);
 const ATTEMPT_MAX: Duration = Duration::from_secs(3);
 const DIAL_AGAIN: Duration = Duration::from_millis(50);
 
-/// Both may dial, and either may get another address.
+/// Maximum number of links to one node. Both sides may dial, and either may change its address.
 const LINKS_PER_NODE_MAX: usize = 8;

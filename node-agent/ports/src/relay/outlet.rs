@@ -1,7 +1,7 @@
-//! The sending half of a line.
+//! The sending half of a relay connection.
 //!
-//! A task of its own writes, so that whoever reads the line can answer without waiting: with both directions full the two
-//! relays would wait for each other.
+//! A separate task does the writing, so that the reader of the connection can reply without blocking. Otherwise two
+//! relays would deadlock when both directions are full.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::io;
@@ -17,14 +17,15 @@ use super::link::Sending;
 use super::protocol::{Frame, Right, Route};
 use crate::end::Ending;
 
-/// When the last clone is dropped before [`Outlet::end`], the connection is reset behind what was sent.
+/// The send queue of a relay connection. If the last clone is dropped before [`SendQueue::close`], the connection is
+/// reset after the queued data.
 #[derive(Clone)]
 pub(super) struct Outlet {
     shared: Rc<Shared>,
     queue: mpsc::UnboundedSender<Item>,
 }
 
-/// A right that is sent, the user to whom its stream is charged, and what is to be done with its line.
+/// A descriptor to send, the user whom its stream is charged to, and a callback that receives its relay connection.
 pub(super) type Departure = (Right, u32, Box<dyn FnOnce(Line)>);
 
 #[derive(Default)]
@@ -47,14 +48,14 @@ impl Outlet {
         let outlet = Outlet { shared: Rc::clone(&shared), queue };
         spawn_local(async move {
             if let Err(error) = write(stream, items, &shared).await {
-                tracing::debug!(%error, "a line takes no more");
+                tracing::debug!(%error, "cannot write to a relay connection");
             }
             shared.written.notify_waiters();
         });
         outlet
     }
 
-    /// Waits until a message may be sent; false if nobody takes any.
+    /// Waits until the queue has space for a message. Returns false if the connection is closed.
     pub(super) async fn room(&self) -> bool {
         while self.shared.queued_bytes.get() >= QUEUED_BYTES && !self.queue.is_closed() {
             self.shared.written.notified().await;
@@ -71,7 +72,7 @@ impl Outlet {
         self.push(Item::Word(word));
     }
 
-    /// Ends the old way with `last`.
+    /// Sends `last` as the final frame on the old stream, then switches to `stream`.
     pub(super) fn switch(&self, last: Route, stream: Sending) {
         self.say(Frame::Route(last));
         self.push(Item::Switch(stream));
@@ -87,14 +88,15 @@ impl Outlet {
         self.shared.ledger.borrow_mut()
     }
 
-    /// Whether the other relay has asked for more answers than any does that reads them.
+    /// Returns whether the queue is over its hard limit, which happens only if the other relay requests replies without
+    /// reading them.
     pub(super) fn is_flooded(&self) -> bool {
         self.shared.queued_bytes.get() > QUEUED_BYTES_MAX
     }
 
     fn push(&self, item: Item) {
         self.shared.queued_bytes.update(|bytes| bytes + item.weight());
-        // What is lost here is missing in the other end's count.
+        // A message lost here is detected through the other end's message count.
         let _ = self.queue.send(item);
     }
 }
@@ -125,7 +127,7 @@ async fn write(
                 }
                 stream.frames.send_bytes(&Frame::Message(rights), bytes).await.map_err(io::Error::other)?;
             }
-            // The offer stays without an answer.
+            // The peer does not support direct channels, so drop the frame; the offer is never answered.
             Item::Word(Frame::Way(_)) if !stream.knows_ways() => {}
             Item::Word(frame) => stream.frames.send(&frame, &[]).await.map_err(io::Error::other)?,
             Item::Switch(next) => stream = next,
@@ -137,11 +139,11 @@ async fn write(
     Ok(())
 }
 
-/// From here on no program is read.
+/// Queue size at which the relay stops reading from the program.
 const QUEUED_BYTES: usize = 128 << 10;
 
-/// Above that and a few of the longest messages.
+/// Hard limit of the queue size, with room for a few of the longest messages above the soft limit.
 const QUEUED_BYTES_MAX: usize = 16 << 20;
 
-/// What an item counts beside its content.
+/// Overhead that is charged for each queued item in addition to its content.
 const ITEM_BYTES: usize = 1024;

@@ -1,23 +1,23 @@
-//! Each user's share of the relay's connections.
+//! Per-user limits on the relay's connections.
 
 use std::io;
 
 use machine::proc::user_name;
 use machine::shares::{Claim, Exceeded, Shares};
 
-/// What a place is counted against. The directions are separate: otherwise two nodes whose places are all taken by
-/// connections to each other would wait for ever.
+/// The pool that a connection slot is taken from. The directions are separate, because two nodes whose slots are all
+/// used by connections to each other would otherwise deadlock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pool {
-    /// Connections of this node's clients, and the rights that are sent over them.
+    /// Connections of local clients, and the descriptors passed over them.
     Outgoing,
-    /// The same for clients of other nodes.
+    /// Connections of other nodes' clients, and the descriptors passed over them.
     Incoming,
-    /// Connections that a mirror has accepted and that wait for a place in [`Pool::Outgoing`], or for a stream.
+    /// Connections that a mirror has accepted and that wait for a slot in [`Pool::Outgoing`] or for a stream.
     Queued,
 }
 
-/// One place, which is free again when this is dropped.
+/// One connection slot, which is freed on drop.
 pub(super) struct Place {
     pub(super) uid: u32,
     pub(super) pool: Pool,
@@ -35,15 +35,15 @@ impl Default for Places {
 }
 
 impl Places {
-    /// Waits for a place; the first to ask is the first to get one.
+    /// Waits for a slot. Slots are granted in request order.
     pub(super) async fn take(&self, uid: u32, pool: Pool) -> Place {
         Place { uid, pool, _claim: self.0[pool as usize].wait(uid).await }
     }
 
-    /// Fails if no place is free.
+    /// Takes a slot, or fails if none is free.
     pub(super) fn try_take(&self, uid: u32, pool: Pool) -> io::Result<Place> {
         let claim = self.0[pool as usize].claim(uid, 1).map_err(|Exceeded { held, .. }| {
-            let what = if pool == Pool::Queued { "that wait for" } else { "and rights to" };
+            let what = if pool == Pool::Queued { "that wait for" } else { "and passed descriptors to" };
             io::Error::other(format!("{} has {held} connections {what} other nodes", user_name(uid)))
         })?;
         Ok(Place { uid, pool, _claim: claim })
@@ -57,7 +57,8 @@ impl Places {
 const PER_USER_MAX: u64 = 2000;
 const QUEUED_MAX: u64 = 256;
 
-/// A connection takes up to two of the relay's 20,000 descriptors, and a queued one takes one.
+/// Total slots for each direction. A connection uses up to two of the relay's 20,000 descriptors, and a queued one uses
+/// one.
 const DIRECTION_TOTAL: u64 = 4500;
 const QUEUED_TOTAL: u64 = 1500;
 

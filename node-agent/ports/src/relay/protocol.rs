@@ -1,4 +1,4 @@
-//! What relays say to each other: one stream for each connection of programs, and one for each right that is sent along.
+//! The protocol between relays: one stream for each connection of programs, and one for each passed descriptor.
 
 use ipc_home::ways::protocol::Word;
 use serde::{Deserialize, Serialize};
@@ -8,65 +8,67 @@ use crate::end::Object;
 use crate::names::{Kind, Name};
 use crate::users::Party;
 
-/// The first frame of a stream, behind a number that no other stream of its link has.
+/// The first frame of a stream. It is preceded by a stream number that is unique on the link.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Opening {
-    /// A program has connected to your port, or sends datagrams there.
+    /// A program has connected to one of the receiver's ports, or sends datagrams to it.
     Connect { name: Name, kind: Kind, client: Party, has_address: bool },
-    /// A message on the stream of this number will name me.
+    /// The stream of a passed descriptor, to which a message on stream `parent` will refer.
     Right { parent: u64 },
-    /// The line for which you have made this offer goes on here.
+    /// The connection for which the receiver made this shortcut offer continues on this stream.
     Shortcut(Token),
-    /// Answered by the name and the usage of each port.
+    /// Requests the name and usage of each port.
     Usage,
-    /// I know [`Frame::Way`]. A relay that does not drops this stream.
+    /// Announces support for [`Frame::DirectChannel`]. A relay without it drops this stream.
     KnowsWays,
-    /// A program has opened the mirror of your FIFO. Sent only to a relay that does not know `OwnedFifo`.
+    /// A program has opened the mirror of the receiver's FIFO. Sent only to a relay that does not support `OwnedFifo`.
     Fifo(Name),
-    /// The same, with the owner of the mirror, who must be that of the FIFO. It is acknowledged with `()`; an older relay
-    /// drops the stream.
+    /// Like `Fifo`, with the owner of the mirror, which must match the FIFO's owner. It is acknowledged with `()`; an
+    /// older relay drops the stream.
     OwnedFifo { name: Name, uid: u32 },
 }
 
-/// All others. A stream that ends without `Close` resets its connection.
+/// Any frame after a stream's header. A stream that ends without `Close` resets its connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Frame {
-    /// The tail is one message, or bytes of a stream; rights belong to its first byte, and each names its own stream.
+    /// The tail is one message or a chunk of a byte stream. Passed descriptors attach to its first byte, each with the
+    /// number of its own stream.
     Message(Vec<(u64, Right)>),
-    /// The program sends no more.
+    /// The program has shut down writing.
     HalfClose,
-    /// The program takes no more.
+    /// The program has shut down reading.
     StopReading,
-    /// The program has closed its end, and was given so many messages.
+    /// The program has closed its end after `received` messages were delivered to it.
     Close {
         received: u64,
     },
     Route(Route),
-    /// A word of the home warden at this end about a direct way; `None` is its last.
+    /// A direct channel message from the home warden at the sending end. `None` marks the final one.
     Way(Option<Word>),
 }
 
-/// How a line leaves nodes that only pass its frames on. The two ends agree through these nodes, in the order of their
-/// messages, so it does not matter how many there are or that the ends are given away meanwhile.
+/// Messages that reroute a connection around nodes that only forward its frames. The two ends negotiate through those
+/// nodes, in order with their data, so it works for any number of hops and even if the ends are passed on in the
+/// meantime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Route {
-    /// From such a node, to both ends.
+    /// Sent by a forwarding node to both ends, to report the detour.
     Detour,
-    /// From the end that leads: I am at this node, and have sent so many messages.
+    /// A shortcut offer from the leading end, with its node and the number of messages that it has sent.
     Offer { node: NodeId, token: Token, sent: u64 },
-    /// The last frame on the old way: first from the other end, then from the one that leads.
+    /// The last frame on the old stream, sent first by the non-leading end and then by the leading one.
     Moved { token: Token, sent: u64 },
 }
 
-/// Drawn by chance: whoever knows it is on the line.
+/// Random bearer token. Knowing it proves that a relay is part of the connection.
 pub(super) type Token = [u8; 16];
 
-/// A descriptor on its way.
+/// A passed descriptor in transit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Right {
     pub(super) object: Object,
-    /// Whether the end that gets it makes the offers.
+    /// Whether the receiving end makes the shortcut offers.
     pub(super) leads: bool,
-    /// How often relays have passed it on since a program had it.
+    /// Number of times relays have forwarded the descriptor since a program last held it.
     pub(super) hops: u8,
 }

@@ -1,7 +1,8 @@
-//! A right that came from one node goes on to another: its two lines are spliced here, until their ends have found each other.
+//! When a descriptor from one node is passed on to another, its two relay connections are spliced here until their ends
+//! connect directly.
 //!
-//! The program may have kept a copy, and then goes on sending. Only when that is closed is the splice *bare*, and lets the
-//! words about the route through.
+//! The program may have kept a copy of the descriptor and continue to send. Only when that copy is closed does the
+//! splice become *transparent* and forward routing messages.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -19,7 +20,8 @@ use super::protocol::{Frame, Right, Route};
 use super::ticket::Ticket;
 use crate::end::{End, Ending};
 
-/// `given` is the program's end of `junction`, and `line` leads to where it was sent.
+/// Splices `forwarder` to `relay_conn`. `passed_end` is the program's end of `forwarder`, and `relay_conn` leads to the
+/// node that it was passed to.
 pub(super) async fn onto(junction: Rc<Junction>, given: Rc<End>, line: Line, ticket: Ticket) {
     match take_over(&junction, &given, &line.outlet).await {
         Ok(true) => drop(given),
@@ -42,10 +44,11 @@ pub(super) async fn onto(junction: Rc<Junction>, given: Rc<End>, line: Line, tic
     back.end(ending);
 }
 
-/// What is unread in either direction goes first. False if the junction has ended meanwhile.
+/// Redirects the forwarder to `onward`, after forwarding the unread data of both directions. Returns false if the
+/// forwarder has closed in the meantime.
 async fn take_over(junction: &Junction, given: &End, onward: &Outlet) -> io::Result<bool> {
     let mut lock = pin!(junction.onward.lock());
-    // A delivery that is under way may wait for room in the very end that was given.
+    // Keep reading while waiting for the lock: a delivery in progress may be blocked on the very end that was passed.
     let mut place = loop {
         tokio::select! {
             biased;
@@ -70,7 +73,7 @@ async fn take_over(junction: &Junction, given: &End, onward: &Outlet) -> io::Res
     Ok(true)
 }
 
-/// True if nothing more will come.
+/// Forwards all data that is currently readable. Returns true at EOF.
 async fn drain(junction: &Junction, from: &End, to: &Outlet, may_circle: bool) -> io::Result<bool> {
     while to.room().await
         && let Some(read) = from.read_now().await?
@@ -91,7 +94,7 @@ async fn forward(mut from: Line, to: &Outlet, ticket: &Ticket, is_bare: impl Fn(
     }
 }
 
-/// Breaks with the ending of the line, or without one if nobody is left to hear it.
+/// Forwards one received item. Breaks with the way the connection closed, or with `None` if the target is closed.
 pub(super) async fn pass_on(
     heard: Heard,
     from: &Line,
@@ -102,7 +105,7 @@ pub(super) async fn pass_on(
     match heard {
         Heard::End(ending) => return ControlFlow::Break(Some(ending)),
         Heard::Word(Frame::Route(_)) if !is_bare => {}
-        // Others may send on a line that is passed on.
+        // Decline direct channels: other processes may also send on a spliced connection.
         Heard::Word(Frame::Way(Some(Word::Offer { .. }))) => from.outlet.say(Frame::Way(None)),
         Heard::Word(Frame::Way(_)) => {}
         Heard::Word(word) => {
@@ -126,7 +129,7 @@ pub(super) async fn pass_on(
     ControlFlow::Continue(())
 }
 
-/// A right in a message that is passed on: no program has it here.
+/// Forwards a descriptor found in a spliced message. No local program ever holds it.
 fn in_transit((right, one): (Right, Line), parent: &Ticket) -> io::Result<Departure> {
     let ticket = parent.for_right()?;
     let start = move |other: Line| {

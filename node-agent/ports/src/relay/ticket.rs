@@ -1,4 +1,5 @@
-//! What each connection has of the relay: a place in its user's budget, and the worker in whose name it speaks.
+//! A ticket holds the relay resources of one connection: a slot in its user's budget, and the worker whose credentials
+//! it uses.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -19,47 +20,47 @@ use crate::worker::Worker;
 pub(super) struct Ticket {
     pub(super) relay: Rc<Relay>,
     pub(super) port: Rc<Traffic>,
-    /// Stands for the program at the other node.
+    /// The worker process that represents the remote program locally.
     pub(super) worker: Rc<Worker>,
     /// The user of the program on this node, who bears the cost of calls that block.
     pub(super) local_uid: u32,
     /// The same as `worker` for rights, which may lead to any service of this node.
     bearer: User,
-    /// In the client's share.
+    /// The slot in the client user's budget.
     place: Place,
-    /// The socket for which `who` names the client.
+    /// Inode of the socket under which the client is registered for identity queries.
     inode: Option<u64>,
-    /// In both directions.
+    /// Bytes transferred in both directions.
     bytes: Rc<Cell<u64>>,
 }
 
-/// What goes through the relay for one port.
+/// Traffic counters of the relay for one port.
 #[derive(Default)]
 pub(super) struct Traffic {
-    /// `HOME/NAME`.
+    /// Full port name, `HOME/NAME`.
     pub(super) name: String,
     messages: Cell<u64>,
     pub(super) messages_per_s: Cell<u64>,
 }
 
-/// What is given out.
+/// The resources that tickets are issued from.
 pub(super) struct Tickets {
     pub(super) places: Places,
     workers: RefCell<HashMap<User, Kept>>,
     worker_shares: Shares,
     traffic: RefCell<HashMap<String, Rc<Traffic>>>,
-    /// By the inode of the socket that stands for each at its server.
+    /// Remote clients, by the inode of the socket that represents each at its server.
     clients: RefCell<HashMap<u64, Counted>>,
 }
 
 /// A worker, the time of its last use, and its place in its user's share.
 type Kept = (Rc<Worker>, Instant, Claim);
 
-/// With the bytes of its connection.
+/// A client and the byte counter of its connection.
 type Counted = (Party, Rc<Cell<u64>>);
 
 impl Relay {
-    /// For a client at another node, if that may speak for him.
+    /// Issues a ticket for a remote client, if its node is trusted for that user.
     pub(super) fn admit(
         self: &Rc<Relay>,
         port: Rc<Traffic>,
@@ -69,7 +70,8 @@ impl Relay {
         self.admit_to(self.tickets.places.try_take(client.uid, Pool::Incoming)?, port, node, client)
     }
 
-    /// The same, but waits while the user has no place: the client may have sent its data and gone.
+    /// Like `admit`, but waits while the user has no free slot, because the client may already have sent its data and
+    /// exited.
     pub(super) async fn admit_in_turn(
         self: &Rc<Relay>,
         port: Rc<Traffic>,
@@ -79,7 +81,7 @@ impl Relay {
         self.admit_to(self.await_place(client.uid, Pool::Incoming).await, port, node, client)
     }
 
-    /// Waits for a place, and reports it if none is free.
+    /// Acquires a slot. If none is free, reports that and waits.
     pub(super) async fn await_place(&self, uid: u32, pool: Pool) -> Place {
         match self.tickets.places.try_take(uid, pool) {
             Ok(place) => return place,
@@ -106,7 +108,7 @@ impl Relay {
         self.ticket(port, place, &user.clone(), user)
     }
 
-    /// For a client of this node, and a server of `owner` at `home`.
+    /// Issues a ticket for a local client of a server that `owner` runs at `home`.
     pub(super) fn send_off(
         self: &Rc<Relay>,
         port: Rc<Traffic>,
@@ -145,7 +147,7 @@ impl Relay {
 }
 
 impl Ticket {
-    /// Returns the client's user.
+    /// Returns the client's user ID.
     pub(super) fn uid(&self) -> u32 {
         self.place.uid
     }
@@ -158,7 +160,7 @@ impl Ticket {
         Ok(ticket)
     }
 
-    /// He is named with the groups that he was admitted with.
+    /// Registers the client for identity queries, with the groups that it was admitted with.
     pub(super) fn name_client(&mut self, inode: u64, client: Party) {
         let client = Party { user: self.bearer.clone(), ..client };
         self.relay.tickets.clients.borrow_mut().insert(inode, (client, Rc::clone(&self.bytes)));
@@ -167,7 +169,7 @@ impl Ticket {
 
     pub(super) fn count(&self, bytes: usize) {
         if bytes <= SHORT_BYTES {
-            // Its receiver is gone only when the relay ends.
+            // The receiver is dropped only when the relay exits.
             let _ = self.relay.alert.send(());
         }
         self.bytes.update(|before| before + bytes as u64);
@@ -178,7 +180,7 @@ impl Ticket {
         self.relay.complain(&self.port.name, error);
     }
 
-    /// Holds for as long as this task works.
+    /// Runs `work` in a new task that holds the ticket, and reports its error.
     pub(super) fn run(self, work: impl AsyncFnOnce(&Ticket) -> io::Result<()> + 'static) {
         spawn_local(async move { work(&self).await.unwrap_or_else(|error| self.complain(&error)) });
     }
@@ -242,7 +244,7 @@ impl Tickets {
         )
     }
 
-    /// Once a second; false if no connection is left.
+    /// Drops idle workers and updates the message rates; called once a second. Returns false if no connection is left.
     pub(super) fn tidy(&self) -> bool {
         self.workers
             .borrow_mut()

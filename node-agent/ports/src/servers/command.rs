@@ -1,4 +1,5 @@
-//! `homing port serve`: a program for each request, which is its standard input; its standard output is the reply.
+//! `homing port serve`: runs a program for each request, with the request as its standard input and its standard output
+//! as the reply.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -16,15 +17,15 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use crate::unix;
 use crate::users::Party;
 
-/// Serves one client after the other.
+/// Serves clients one at a time.
 ///
 /// # Errors
-/// When no more can be accepted.
+/// Fails if `accept` fails.
 pub fn serve(root: &Path, listener: &Listener, words: &[OsString]) -> io::Result<()> {
     loop {
         let client = listener.accept()?;
         if let Err(error) = converse(root, &client, words) {
-            tracing::debug!(%error, "a client is gone");
+            tracing::debug!(%error, "a client disconnected");
         }
     }
 }
@@ -42,7 +43,7 @@ fn converse(root: &Path, client: &Port, words: &[OsString]) -> io::Result<()> {
     Ok(())
 }
 
-/// A client that leaves has cancelled its call.
+/// Runs the command for one request. If the client disconnects, the call is cancelled and the command is killed.
 fn run(mut command: Command, request: &[u8], client: &Port) -> io::Result<Vec<u8>> {
     let (ended, runs) = io::pipe()?;
     let mut child = command
@@ -53,7 +54,7 @@ fn run(mut command: Command, request: &[u8], client: &Port) -> io::Result<Vec<u8
         .spawn()?;
     let (group, input) = (Pid::from_child(&child), child.stdin.take());
     let Output { status, stdout, stderr } = thread::scope(|scope| {
-        // It need not read its request.
+        // Ignore write errors: the program does not have to read the request.
         scope.spawn(|| input.map(|mut input| input.write_all(request)));
         scope.spawn(|| {
             retry_on_intr(|| {

@@ -1,4 +1,4 @@
-//! The servers that come with homing. They run as whoever starts them, and can be moved like any program.
+//! The servers that ship with homing. They run as the user who starts them and can migrate like any program.
 
 use std::io;
 use std::path::Path;
@@ -16,7 +16,7 @@ fn who(root: &Path, client: &Port) -> io::Result<Party> {
     tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(control::who(root, client))
 }
 
-/// `HOME/PID`, the name of its mailbox; empty if it cannot be told.
+/// Returns the client's mailbox name, `HOME/PID`, or an empty string if the client cannot be identified.
 fn address(root: &Path, client: &Port) -> String {
     who(root, client).map(|party| format!("{}/{}", party.node, party.pid)).unwrap_or_default()
 }

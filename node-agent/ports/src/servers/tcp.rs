@@ -1,4 +1,4 @@
-//! Between a port and TCP, for programs that speak nothing else. What breaks on one side is reset on the other.
+//! Proxies between a port and TCP, for programs that only speak TCP. A failure on one side resets the other.
 
 use std::io;
 use std::net::SocketAddr;
@@ -48,7 +48,7 @@ async fn serve<F: Future<Output = io::Result<()>> + 'static>(accept: impl AsyncF
 }
 
 async fn join(unix: UnixStream, mut tcp: TcpStream) -> io::Result<()> {
-    // Also if this process is killed.
+    // Zero linger resets the TCP connection on close, even if this process is killed.
     set_socket_linger(&tcp, RESETS)?;
     tcp.set_nodelay(true)?;
     let uid = unix.peer_cred()?.uid();
@@ -58,7 +58,7 @@ async fn join(unix: UnixStream, mut tcp: TcpStream) -> io::Result<()> {
         loop {
             match end.read().await? {
                 Read::Message(bytes, rights) if rights.is_empty() => writer.write_all(&bytes).await?,
-                Read::Message(..) => return Err(io::Error::other("descriptors do not go over TCP")),
+                Read::Message(..) => return Err(io::Error::other("descriptors cannot be passed over TCP")),
                 Read::Over if end.was_reset() => return Err(io::ErrorKind::ConnectionReset.into()),
                 Read::Over => return writer.shutdown().await,
             }
@@ -68,7 +68,7 @@ async fn join(unix: UnixStream, mut tcp: TcpStream) -> io::Result<()> {
         let mut buffer = vec![0; PIECE_BYTES];
         while let count @ 1.. = reader.read(&mut buffer).await? {
             if !end.write(&buffer[..count], Vec::new(), None).await? {
-                // What the other side has sent before is still to go up.
+                // Do not fail yet: data that the Unix side has already sent must still be forwarded.
                 return Ok(false);
             }
         }

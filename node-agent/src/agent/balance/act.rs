@@ -1,4 +1,4 @@
-//! Where balancing meets the rest of the agent: what a balancer wants is done here.
+//! Connects the balancer to the rest of the agent, and executes the actions that it requests.
 
 use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
@@ -16,7 +16,7 @@ use crate::agent::{Agent, Event, peers};
 use crate::api::{MoveRequest, Target};
 
 impl Agent {
-    /// Asks the balancer, which sees the other parts as they are, and does what it wants done.
+    /// Calls `operation` with the balancer and a view of the agent's current state, then executes the queued actions.
     pub(in crate::agent) fn balance<T>(&mut self, ask: impl FnOnce(&mut Balancer, &Context<'_>) -> T) -> T {
         let context = Context {
             started: self.started,
@@ -71,10 +71,10 @@ impl Agent {
             };
             let to = match answer {
                 Ok(PeerResponse::Decided(to)) => to,
-                // Also an older agent, which does not know what a wish is.
+                // This includes older agents, which do not know rebalance requests.
                 _ => None,
             };
-            // Without an agent there is nobody to tell.
+            // Sending fails only if the agent is shutting down.
             let _ = events.send(Event::Balance(News::Decided { process, to })).await;
         });
     }
@@ -91,12 +91,12 @@ impl Agent {
                 Ok(PeerResponse::Room(answer)) => Some(*answer),
                 _ => None,
             };
-            // Without an agent there is nobody to tell.
+            // Sending fails only if the agent is shutting down.
             let _ = events.send(Event::Balance(News::Room { process, answer })).await;
         });
     }
 
-    /// Begins the move; false if it is one that nobody may make.
+    /// Starts a load-balancing migration. Returns false if it is not allowed or not needed.
     fn move_by_load(&mut self, process: ProcessId, to: NodeNumber, reason: String) -> bool {
         let target = Target::Node(self.peers.name_of_number(to));
         let Some(pid) = self.programs.living(&process) else { return false };
@@ -117,7 +117,8 @@ impl Agent {
         }
     }
 
-    /// A process of this node has moved, by load or because a person wanted it: then it stays where that person put it.
+    /// Handles the completed migration of a process of this home. If a user requested it, the process is pinned at the
+    /// target.
     pub(in crate::agent) fn has_moved(
         &mut self,
         process: ProcessId,
@@ -131,7 +132,7 @@ impl Agent {
         }
     }
 
-    /// A process of this node was to move by load, and did not.
+    /// Handles a failed load-balancing migration of a process of this home.
     pub(in crate::agent) fn has_stayed(
         &mut self,
         process: ProcessId,

@@ -1,5 +1,5 @@
-//! Programs that have just begun at a crowded home: they go on where they get on better, long before they would be worth a
-//! move for their age.
+//! Places programs that have just started on an overloaded home. They migrate to a faster node long before their age
+//! alone would justify it.
 
 use machine::proc;
 use policy::balance::placement;
@@ -11,7 +11,7 @@ use super::{Balancer, Context};
 use crate::agent::access::check_not_homing;
 
 impl Balancer {
-    /// The first new program that would get on better elsewhere, with the nodes to ask.
+    /// Returns a rebalance request for the first new program that would run faster elsewhere.
     pub(super) fn wish_for_new(&mut self, context: &Context<'_>) -> Option<Wish> {
         let now = context.now;
         let here = self.load_without_leaving(context)?;
@@ -23,7 +23,7 @@ impl Balancer {
         new.into_iter().find_map(|facts| self.wish_to_start(context, &here, &window, facts))
     }
 
-    /// The nodes to ask for one of the new programs, if it would get on better at any of `window` than here.
+    /// Returns a rebalance request for a new program if it would run faster on any node in `window` than here.
     pub(in crate::agent) fn wish_to_start(
         &mut self,
         context: &Context<'_>,
@@ -31,8 +31,8 @@ impl Balancer {
         window: &[NodeLoad],
         facts: Facts,
     ) -> Option<Wish> {
-        // What it has now is a part of the load here; what it will have is not. A target is told rounded numbers: unless home
-        // reckons with the same ones, the two disagree about a crowded home.
+        // Subtract the program's current usage from the local load; its predicted usage is added later. The target
+        // receives rounded figures, so home must use the same ones, or the two would disagree about home's cost.
         let home = LoadEntry::of(&here.with(-facts.demand, -facts.mem_mib));
         let told = home.load().ok()?;
         let facts = self.as_ever(facts);
@@ -52,7 +52,8 @@ impl Balancer {
         })
     }
 
-    /// Whether a family has begun here, computes, and is too young to be worth a move for its age.
+    /// Returns whether a family started on this node, is CPU-bound, is too young for a regular migration, and may be
+    /// moved.
     fn is_new(&self, context: &Context<'_>, facts: &Facts) -> bool {
         let now = context.now;
         let tunables = &self.tunables;
@@ -66,7 +67,7 @@ impl Balancer {
             && self.has_begun(context, facts.process.pid)
     }
 
-    /// `homing run` registers before it becomes the program.
+    /// Returns whether the process has executed its program; `homing run` registers before the `exec`.
     fn has_begun(&self, context: &Context<'_>, pid: u32) -> bool {
         proc::process(pid).is_some_and(|process| {
             check_not_homing(&process, &context.programs.nursery.program, &context.me.name).is_ok()
@@ -74,5 +75,5 @@ impl Balancer {
     }
 }
 
-/// Processors: who asks for less is in nobody's way.
+/// Minimum CPU demand, in cores, for a new program to be placed elsewhere.
 const DEMAND_MIN: f64 = 0.5;

@@ -1,4 +1,4 @@
-//! What this node has: processors, by its control group, and how fast they are.
+//! Measures this node's capacity: cores and memory within its cgroup limits, and CPU speed.
 
 use std::fs;
 use std::hint::black_box;
@@ -12,27 +12,28 @@ use policy::balance::reference;
 use rustix::process::Pid;
 use rustix::thread::sched_getaffinity;
 
-/// The processors of this node: those that its first process may use, or the part of them that its control group has.
+/// Returns the number of cores in the CPU affinity of PID 1, or its cgroup CPU quota if that is lower.
 #[must_use]
 pub(super) fn cores() -> f64 {
     let groups = fs::read_to_string("/proc/1/cgroup").unwrap_or_default();
-    // The mask in /proc/1/status would count those that are switched off or were never plugged in, too.
+    // The mask in /proc/1/status would also count CPUs that are offline or absent.
     let usable = sched_getaffinity(Some(Pid::INIT)).map(|processors| processors.count());
-    // There may be more of them than fit into a set.
+    // The call fails if there are more CPUs than fit in a CPU set.
     let usable = usable
         .or_else(|_| available_parallelism().map(|count| u32::try_from(count.get()).unwrap_or(u32::MAX)));
     let usable = f64::from(usable.unwrap_or(1).max(1));
     quota(Path::new(CONTROL_GROUPS), &groups).map_or(usable, |quota| quota.min(usable))
 }
 
-/// The smallest share of processor time that a process with these groups may have, in processors.
+/// Returns the lowest CPU quota, in cores, of the cgroups in `groups` (the text of /proc/PID/cgroup) and their
+/// ancestors.
 fn quota(root: &Path, groups: &str) -> Option<f64> {
     let (unified, single) = (above(root, groups, ""), above(root, groups, "cpu"));
     let quotas = unified.iter().filter_map(|group| unified_quota(group));
     quotas.chain(single.iter().filter_map(|group| single_quota(group))).min_by(f64::total_cmp)
 }
 
-/// The memory that this node's first process may have and what is in use of it, in bytes; `None` without a limit.
+/// Returns the cgroup memory limit and usage of PID 1, in bytes, or `None` if there is no limit.
 pub(super) fn memory() -> Option<(u64, u64)> {
     memory_of(Path::new(CONTROL_GROUPS), &fs::read_to_string("/proc/1/cgroup").ok()?)
 }
@@ -51,7 +52,7 @@ fn memory_of(root: &Path, groups: &str) -> Option<(u64, u64)> {
     let limits = versions.iter().flat_map(|(controller, limit, usage, file_pages)| {
         let limited = above(root, groups, controller).into_iter();
         limited.filter_map(move |group| {
-            // File pages that nobody has used lately are given back when somebody needs the memory.
+            // Inactive file pages are reclaimable, so they do not count as used.
             let used = number(&group, usage)?.saturating_sub(cached(&group, file_pages).unwrap_or(0));
             Some((number(&group, limit)?, used))
         })
@@ -61,8 +62,8 @@ fn memory_of(root: &Path, groups: &str) -> Option<(u64, u64)> {
         .min_by_key(|(limit, used)| limit.saturating_sub(*used))
 }
 
-/// The group of a process with this controller, of version 2 if it has no name, and all above it. In a container the path
-/// may be that of the machine outside; then the container's own group is the root.
+/// Returns the directories of a process's cgroup for `controller` (empty for cgroup v2) and of its ancestors. In a
+/// container the path may be that of the host; the container's own cgroup is then the root.
 fn above(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
     let line = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
     let mut found = line.filter(|(names, _)| names.split(',').any(|name| name == controller));
@@ -74,14 +75,14 @@ fn above(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
     found.next().map(of_path).unwrap_or_default()
 }
 
-/// Of version 2: `QUOTA PERIOD`, or `max PERIOD`.
+/// Reads a cgroup v2 CPU quota from `cpu.max`, which contains `QUOTA PERIOD` or `max PERIOD`.
 fn unified_quota(group: &Path) -> Option<f64> {
     let text = fs::read_to_string(group.join("cpu.max")).ok()?;
     let (quota, period) = text.trim().split_once(' ')?;
     share(quota, period)
 }
 
-/// Of version 1, where -1 is no limit.
+/// Reads a cgroup v1 CPU quota, where -1 means unlimited.
 fn single_quota(group: &Path) -> Option<f64> {
     let read = |file| fs::read_to_string(group.join(file)).ok();
     share(read("cpu.cfs_quota_us")?.trim(), read("cpu.cfs_period_us")?.trim())
@@ -92,8 +93,8 @@ fn share(quota: &str, period: &str) -> Option<f64> {
     (quota > 0 && period > 0).then(|| f64::from(quota) / f64::from(period))
 }
 
-/// Threads of this machine that run or want to, without this one; `None` where that tells of others' nodes too: in a
-/// container, or another pid namespace than the machine's first.
+/// Returns the number of runnable threads on this machine, excluding the caller. Returns `None` outside the initial PID
+/// namespace, as in a container, where the count would include other nodes.
 pub(super) fn runnable() -> Option<f64> {
     if !is_whole_machine() {
         return None;
@@ -103,14 +104,15 @@ pub(super) fn runnable() -> Option<f64> {
     Some(f64::from(runnable.parse::<u32>().ok()?.saturating_sub(1)))
 }
 
-/// False where the kernel's figures tell of others' nodes too.
+/// Returns whether the agent runs in the initial PID namespace. Elsewhere, kernel statistics also cover other nodes.
 pub(super) fn is_whole_machine() -> bool {
     fs::metadata("/proc/self/ns/pid").is_ok_and(|namespace| namespace.ino() == FIRST_PID_NAMESPACE)
 }
 
-/// The speed of one processor, 1 for the [reference](mod@reference); takes [`CALIBRATION`] of processor time.
+/// Measures the speed of one core relative to the [reference](mod@reference) CPU. Takes [`CALIBRATION_TIME`] of CPU
+/// time.
 ///
-/// The best of many short runs counts: whatever else runs here makes a processor seem slower, and nothing faster.
+/// The fastest of many short runs counts, because other load can only make a core appear slower.
 #[must_use]
 pub(super) fn speed() -> f64 {
     let mut sample = reference::Sample::default();
@@ -123,15 +125,15 @@ pub(super) fn speed() -> f64 {
     reference::speed(best)
 }
 
-/// The number that the kernel gives to the pid namespace that it starts with.
+/// Inode number of the kernel's initial PID namespace.
 const FIRST_PID_NAMESPACE: u64 = 0xefff_fffc;
 
 const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
-/// Version 1 says so much when it means that there is no limit.
+/// cgroup v1 reports a limit of at least this size when memory is unlimited.
 const NO_LIMIT_BYTES: u64 = 1 << 60;
 
-/// Processor time that is spent on finding out the speed.
+/// CPU time spent on measuring the speed.
 const CALIBRATION: Duration = Duration::from_millis(50);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What a balancer looks at of the rest of the agent.
+//! The balancer's read-only view of the rest of the agent.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,12 @@ use crate::agent::programs::Programs;
 use crate::agent::protocol::NodeSample;
 use crate::members::Member;
 
-/// The other parts of the agent, as they are now.
+/// References to the current state of the agent's other components.
 #[derive(Debug)]
 pub(in crate::agent) struct Context<'a> {
-    /// When the agent was started; all times of the balancer are since then.
+    /// Start time of the agent. All times in the balancer are relative to it.
     pub(in crate::agent) started: Instant,
-    /// The time that it is.
+    /// Current time, relative to `started`.
     pub(in crate::agent) now: Duration,
     pub(in crate::agent) me: &'a Member,
     pub(in crate::agent) peers: &'a Peers,
@@ -30,7 +30,8 @@ pub(in crate::agent) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Whether a process of this node is allowed there: a job by its user, and home one that is not confined.
+    /// Returns whether a process of this home may run on `node`. A job is limited to the nodes that its user allows,
+    /// and a confined process may not return home.
     pub(super) fn may_be_at(&self, process: &ProcessId, node: NodeNumber) -> bool {
         let pid = self.programs.living(process).unwrap_or(process.pid);
         match self.peers.name_of_number(node) {
@@ -39,18 +40,18 @@ impl Context<'_> {
         }
     }
 
-    /// Whether `node` has the body of a process of this node.
+    /// Returns whether `node` hosts the body of a process of this home.
     pub(super) fn holds(&self, node: NodeId, process: &ProcessId) -> bool {
         let at = self.programs.families.of_first(process).map_or(&self.me.name, |family| &family.status.at);
         process.home == self.me.id && self.peers.id_of(at).is_ok_and(|id| id == node)
     }
 
-    /// Whether the body of a process of this node is elsewhere.
+    /// Returns whether the body of a process of this home is on another node.
     pub(super) fn is_away(&self, process: &ProcessId) -> bool {
         self.programs.families.of_first(process).is_some_and(|family| family.status.at != self.me.name)
     }
 
-    /// Whether a process of this node is just moving.
+    /// Returns whether a process of this home is currently migrating.
     pub(super) fn is_moving(&self, process: &ProcessId) -> bool {
         let family = self.programs.families.of_first(process);
         process.home == self.me.id
@@ -58,13 +59,13 @@ impl Context<'_> {
                 || self.moves.is_moving((process.pid, process.start_ticks)))
     }
 
-    /// Whether a guest is being moved away.
+    /// Returns whether a guest process is currently migrating away from this node.
     pub(super) fn sets_off(&self, process: &ProcessId) -> bool {
         let mut guests = self.programs.families.guests();
         guests.any(|family| family.status.process == *process && family.status.moving)
     }
 
-    /// Whether a family is on its way here: a warden waits for it, or home brings it back.
+    /// Returns whether a family is on its way to this node: a guest warden is waiting for it, or it is coming home.
     pub(super) fn is_expected(&self, process: &ProcessId) -> bool {
         self.programs.families.guests().any(|family| family.status.process == *process)
             || self.is_moving(process)

@@ -1,4 +1,4 @@
-//! What the kernel counts of a family: times of its threads, calls, memory.
+//! Reads the kernel's counters for a family: thread times, system calls and memory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,16 +8,16 @@ use migration::procfs;
 
 use super::meter::Subject;
 
-/// What one thread has had so far, in nanoseconds.
+/// Cumulative scheduler statistics of one thread. Times are in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Times {
     pub(super) ran: u64,
     pub(super) waited: u64,
-    /// Times that it was given a processor.
+    /// Number of time slices that the thread has run.
     pub(super) turns: u64,
-    /// Times that it gave up its core to wait for something.
+    /// Number of voluntary context switches.
     pub(super) sleeps: u64,
-    /// Whether it runs, or waits for a core, right now.
+    /// Whether the thread is currently running or waiting for a core.
     pub(super) is_runnable: bool,
 }
 
@@ -32,9 +32,10 @@ impl Times {
         }
     }
 
-    /// The part of a processor that it would keep busy if it never had to wait for one.
+    /// Returns the fraction of a core that the thread would use if it never had to wait for one.
     pub(super) fn demand(self, elapsed_s: f64) -> f64 {
-        // The kernel counts a wait for a core only when it is over, and not all of the time under an exhausted quota.
+        // The kernel accounts run-queue time only when the wait ends, and omits some of the time spent throttled by a
+        // CPU quota.
         if self.is_runnable && self.sleeps <= SLEEPS_MAX + self.ran / BURST_NS_MIN {
             return 1.0;
         }
@@ -50,37 +51,39 @@ pub(super) struct Counted {
     pub(super) mem_mib: f64,
 }
 
-/// What a family did within some time.
+/// A family's activity during an interval.
 pub(super) struct Did {
-    /// CPU-seconds.
+    /// CPU-seconds used.
     pub(super) ran_s: f64,
-    /// Processors that it would have kept busy.
+    /// Cores that the family would have kept busy.
     pub(super) demand: f64,
-    /// Calls that would be forwarded.
+    /// Calls per second that would be forwarded.
     pub(super) calls_per_s: f64,
 }
 
 impl Counted {
-    /// What was done in the last `elapsed_s` seconds, by what each thread had had before, and by the calls until then.
+    /// Returns the activity of the last `elapsed_s` seconds, given each thread's earlier statistics and the earlier
+    /// call count.
     pub(super) fn since(&self, before: impl Fn(u32, Times) -> Times, calls: u64, elapsed_s: f64) -> Did {
         let (mut ran_s, mut demand, mut turns) = (0.0, 0.0, 0);
         for (thread, times) in &self.threads {
             let is_whole = thread & WHOLE != 0;
             let since = times.since(before(*thread, *times));
             let ran_since_s = seconds(since.ran);
-            // A thread that was only a part of a whole one has not done all its work since the last look.
+            // Cap a thread's run time: if it was previously counted as part of its whole process, its total is not all
+            // from this interval.
             ran_s += if is_whole { ran_since_s } else { ran_since_s.min(elapsed_s) };
             demand += if is_whole { ran_since_s / elapsed_s } else { since.demand(elapsed_s) };
             turns += since.turns;
         }
-        // Whoever leaves a processor before its time is up waits for something, most often in a call that counts as
-        // neither read nor write.
+        // A thread that gives up its core before its time slice ends is blocking, usually in a call that is counted as
+        // neither a read nor a write.
         let left_early = (float(turns) - ran_s * TURNS_PER_CPU_S).max(0.0);
         Did { ran_s, demand, calls_per_s: (float(self.calls.saturating_sub(calls)) + left_early) / elapsed_s }
     }
 }
 
-/// Reads the counters of a family. `last` has those of its threads at the previous measurement.
+/// Reads the counters of a family. `last` holds its threads' statistics from the previous measurement.
 pub(super) fn count(subject: &Subject, last: &BTreeMap<u32, Times>) -> Counted {
     let mut counted = Counted { threads: BTreeMap::new(), calls: 0, mem_mib: 0.0 };
     for pid in &subject.pids {
@@ -93,7 +96,8 @@ pub(super) fn count(subject: &Subject, last: &BTreeMap<u32, Times>) -> Counted {
         let times = tids.iter().filter_map(|tid| Some((*tid, times(*pid, *tid, last.get(tid))?)));
         counted.threads.extend(times);
         if counted.threads.len() == known {
-            // Too many threads, or a kernel that does not count waiting: the process as a whole has to do.
+            // There are too many threads, or the kernel has no schedstat: fall back to the CPU time of the whole
+            // process.
             let ticks = proc::process(*pid).map_or(0, |process| process.cpu_ticks);
             let ran = ticks.saturating_mul(1_000_000_000 / TICKS_PER_S);
             counted.threads.insert(*pid | WHOLE, Times { ran, ..Times::default() });
@@ -108,7 +112,7 @@ pub(super) fn count(subject: &Subject, last: &BTreeMap<u32, Times>) -> Counted {
 
 fn has_one_thread(pid: u32) -> bool {
     use std::os::unix::fs::MetadataExt;
-    // A directory has two links, and one for each directory in it.
+    // A directory's link count is two plus the number of its subdirectories.
     fs::metadata(format!("/proc/{pid}/task")).is_ok_and(|tasks| tasks.nlink() == 3)
 }
 
@@ -117,7 +121,7 @@ fn times(pid: u32, tid: u32, last: Option<&Times>) -> Option<Times> {
     let mut numbers = text.split_whitespace().map_while(|number| number.parse().ok());
     let times =
         Times { ran: numbers.next()?, waited: numbers.next()?, turns: numbers.next()?, ..Times::default() };
-    // `status` is slow to read, and tells nothing new of a thread that has slept all the time.
+    // `status` is slow to read, and cannot have changed for a thread that slept throughout.
     if let Some(last) = last.filter(|last| !last.is_runnable && last.turns == times.turns) {
         return Some(*last);
     }
@@ -147,19 +151,19 @@ fn float(count: u64) -> f64 {
     count as f64
 }
 
-/// How often somebody who only computes is given a processor on a crowded machine, per CPU-second.
+/// Time slices per CPU-second that a CPU-bound thread gets on an overloaded machine.
 const TURNS_PER_CPU_S: f64 = 1000.0;
 
-/// A runnable thread counts as computing if it has slept no more often than this between two measurements.
+/// A runnable thread counts as CPU-bound if it slept at most this often between two measurements.
 const SLEEPS_MAX: u64 = 3;
 
-/// It may sleep once more for each burst of CPU time of this length.
+/// A CPU-bound thread may sleep once more for each burst of this much CPU time, in nanoseconds.
 const BURST_NS_MIN: u64 = 2_000_000;
 
-/// Threads of a process that are looked at one by one.
+/// Maximum number of threads per process that are measured individually.
 const THREADS_MAX: usize = 64;
 
-/// Marks the number of a process whose threads are counted as one: no pid is so large.
+/// Flag on a PID that marks an entry for a whole process rather than a thread. No real PID has this bit.
 pub(super) const WHOLE: u32 = 1 << 31;
 
 pub(super) const PAGES_PER_MIB: f64 = 256.0;
@@ -172,8 +176,8 @@ mod tests {
     fn a_thread_asks_for_what_it_would_run_on_a_free_machine() {
         let times = |ran, waited| Times { ran, waited, ..Times::default() }.demand(1.0);
         assert_eq!(times(1_000_000_000, 0), 1.0);
-        assert_eq!(times(60_000_000, 940_000_000), 1.0, "one of sixteen on one processor");
-        assert!((times(50_000_000, 500_000_000) - 0.1).abs() < 1e-9, "it sleeps for most of the time");
+        assert_eq!(times(60_000_000, 940_000_000), 1.0, "one of sixteen CPU-bound threads on one core must demand a whole core");
+        assert!((times(50_000_000, 500_000_000) - 0.1).abs() < 1e-9, "a thread that mostly sleeps must demand a tenth of a core");
         assert_eq!((times(0, 0), times(0, 1_000_000_000)), (0.0, 1.0));
     }
 

@@ -1,15 +1,15 @@
-//! How far the members are from each other, as far as this node can tell.
+//! Round-trip times between cluster members, as measured from this node.
 
 use policy::balance::{Distance, NodeNumber};
 
-/// The round trips to the members, once a second.
+/// Round-trip times to the other members, updated once a second.
 ///
-/// A busy node answers late, and that is not what it takes to reach it: the shortest answer of the last minutes counts.
+/// A busy node replies late, which says nothing about the network, so the minimum of the last few minutes is used.
 #[derive(Debug, Default)]
 pub(super) struct RoundTrips(Vec<(NodeNumber, f64)>);
 
 impl RoundTrips {
-    /// Takes in what the last answers took, in seconds; whoever is not among them is forgotten.
+    /// Records the latest round-trip times, in seconds. Nodes that are not listed are forgotten.
     pub(super) fn look(&mut self, measured_s: impl Iterator<Item = (NodeNumber, f64)>) {
         let known =
             |node| self.0.iter().find(|(known, _)| *known == node).map(|(_, rtt_s)| rtt_s * LENGTHENED);
@@ -23,8 +23,8 @@ impl RoundTrips {
     }
 }
 
-/// Round trips as this node measures them. How far two others are from each other is not known: as far as others are
-/// from here, in the mean.
+/// Round-trip times as measured by this node. The time between two other nodes is unknown, and is assumed to be the
+/// mean of the measured ones.
 #[derive(Clone, Debug)]
 pub(super) struct Distances {
     me: NodeNumber,
@@ -33,7 +33,7 @@ pub(super) struct Distances {
 }
 
 impl Distances {
-    /// By the round trips from `me`, in seconds.
+    /// Creates the distances from the round-trip times measured at `me`, in seconds.
     pub(super) fn new(me: NodeNumber, from_here_s: Vec<(NodeNumber, f64)>) -> Distances {
         let sum_s: f64 = from_here_s.iter().map(|(_, rtt_s)| rtt_s).sum();
         let count = u32::try_from(from_here_s.len().max(1)).unwrap_or(u32::MAX);
@@ -50,7 +50,7 @@ impl Distance for Distances {
     }
 }
 
-/// For a way that has become longer, each second: it counts as twice as long after a minute at the earliest.
+/// Maximum factor by which a round-trip time grows per second, so that doubling takes at least a minute.
 const LENGTHENED: f64 = 1.01;
 
 #[cfg(test)]

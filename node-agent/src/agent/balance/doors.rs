@@ -1,4 +1,4 @@
-//! Who may come to this node, as its balancer tells the others.
+//! Balancer methods that open or close this node to incoming processes and announce the change.
 
 use machine::exit::{ExitCode, Failure};
 use policy::balance::Doors;
@@ -7,23 +7,24 @@ use tui::model::Closed;
 use super::{Balancer, Context};
 
 impl Balancer {
-    /// Whether this node takes anybody, and why not.
+    /// Returns whether this node accepts incoming processes, and if not, why.
     pub(super) fn doors(&self, context: &Context<'_>) -> Doors {
         let drains = context.agreed.drains.get(context.me.id).is_some();
         self.entrance.doors(drains, context.jobs.is_current())
     }
 
-    /// Why nobody may come here, whoever sends him.
+    /// Returns why this node accepts no guest processes, not even manually moved ones, if it is closed.
     pub(in crate::agent) fn closed(&self, context: &Context<'_>) -> Option<Closed> {
         self.entrance.closed(self.doors(context))
     }
 
-    /// Returns whether a process that comes home may stay, or leave again by its own load.
+    /// Returns whether a process that comes home may stay, or be migrated again for load: balancing is on and the node
+    /// is not draining.
     pub(in crate::agent) fn sends_by_load(&self, context: &Context<'_>) -> bool {
         self.takes_part() && !self.doors(context).draining
     }
 
-    /// Takes down whether the cluster wants this node empty.
+    /// Persists whether this node is being drained, according to the replicated state.
     pub(in crate::agent) fn remember_drain(&mut self, context: &Context<'_>) {
         let drains = context.agreed.drains.get(context.me.id).is_some();
         if drains || context.jobs.is_current() {
@@ -31,20 +32,20 @@ impl Balancer {
         }
     }
 
-    /// The owner of this machine wants it back, and all are to know at once.
+    /// Reclaims this machine for its owner, announces that immediately, and starts evicting guest processes.
     pub(in crate::agent) fn reclaim(&mut self, context: &Context<'_>) {
         self.entrance.reclaim(context.now);
         self.tell_at_once(context);
         self.empty(context);
     }
 
-    /// Lets no guests in any more, or lets them in again; those who are here stay.
+    /// Blocks or unblocks new guest processes. Those already here stay.
     ///
     /// # Errors
-    /// When it cannot be written down: a restart would forget it.
+    /// Fails if the setting cannot be saved to disk, since it would be lost on restart.
     pub(in crate::agent) fn block(&mut self, context: &Context<'_>, blocks: bool) -> Result<(), Failure> {
         self.entrance.block(blocks).map_err(|error| {
-            let what = if blocks { "cannot keep guests out" } else { "cannot let guests in" };
+            let what = if blocks { "cannot block guest processes" } else { "cannot unblock guest processes" };
             Failure::new(ExitCode::Failed, what, error)
         })?;
         self.tell_at_once(context);

@@ -1,7 +1,7 @@
-//! A node that is to be emptied: whoever is here goes where there is room, and home if nobody else has any.
+//! Evicts the processes on this node to nodes with spare capacity, or to their homes if there is none.
 //!
-//! For a drain the guests leave, and so do programs whose home this is, except for those that are pinned. For an owner who
-//! wants the machine back the guests get next to no processor time until they are gone.
+//! A drain evicts guest processes and this node's own unpinned programs. When the owner reclaims the machine, guest
+//! processes get almost no CPU time until they have left.
 
 use cluster::membership::node_number;
 use migration::arrive::groups;
@@ -17,7 +17,7 @@ use super::{Balancer, Context};
 use crate::agent::programs::families::Families;
 
 impl Balancer {
-    /// Sends away who is here, some at a time, as long as the cluster or the owner wants this node empty.
+    /// Migrates processes away, a few at a time, while this node is draining or reclaimed by its owner.
     pub(super) fn empty(&mut self, context: &Context<'_>) {
         let now = context.now;
         let has_guests = context.programs.families.guests().next().is_some();
@@ -29,10 +29,10 @@ impl Balancer {
             _ => None,
         };
         let former = self.eviction.take();
-        // At each look, since a body may have come while the doors were closing. When all have left, those that are still
-        // giving their memory back may hurry.
+        // Throttle on every pass, because a body may have arrived while the node was closing. Once all have left, lift
+        // the throttle so that exiting bodies free their memory quickly.
         let yields = cause == Some(Cause::Owner) && has_guests;
-        // An agent that has just begun does not know what the one before it has done.
+        // A newly started agent does not know whether its predecessor left the throttle on.
         if yields || self.guests_yield != Some(false) {
             yield_processors(&context.programs.families, yields);
             self.guests_yield = Some(yields);
@@ -41,7 +41,7 @@ impl Balancer {
         let former = former.filter(|(of, _)| *of == cause);
         let mut eviction = former.map(|(_, eviction)| eviction).unwrap_or_else(|| {
             self.told_empty = false;
-            self.note_emptying(context, "is to be empty: whoever is here leaves");
+            self.note_emptying(context, "is being emptied: its processes are migrating away");
             Eviction::new(here.node, cause)
         });
         let (facts, distance, tunables) = (self.facts(), self.distances(context), self.tunables);
@@ -52,7 +52,7 @@ impl Balancer {
                 Some(_) => eviction.step(evict::Event::Failed(number), &distance, &tunables),
             };
         }
-        // An owner has nothing against his own programs.
+        // Reclaiming the machine does not evict this node's own programs.
         let must_leave = |facts: &&Facts| cause == Cause::Drain || facts.process.home != context.me.id;
         let may_leave = |facts: &&Facts| self.may_wish(context, &facts.process, cause);
         let leaving = facts.iter().filter(must_leave).filter(may_leave).map(|facts| Leaving {
@@ -69,7 +69,8 @@ impl Balancer {
                 evict::Action::Move { number, to } => {
                     let facts = facts.iter().find(|facts| number_of(facts) == number).cloned();
                     let Some(facts) = facts else { continue };
-                    // Home knows where its own may be; a guest's home sorts them out.
+                    // For its own processes this node knows the allowed targets; for a guest process, its home filters
+                    // them.
                     let is_own = facts.process.home == context.me.id;
                     let may_be_at =
                         |node: &&NodeLoad| !is_own || context.may_be_at(&facts.process, node.node);
@@ -77,12 +78,13 @@ impl Balancer {
                     let (here, benefit_min_s) = (LoadEntry::of(&here), tunables.benefit_min_s);
                     self.send_wish(context, Wish { facts, cause, here, benefit_min_s, targets });
                 }
-                // Those that have just come, or are not tried again at once, do not count there.
+                // The eviction does not see guest processes that have just arrived or are backing off.
                 evict::Action::Empty if has_guests => {}
-                // What has its home here and cannot leave is tried again and again.
+                // Report only once: local processes that cannot leave are retried indefinitely.
                 evict::Action::Empty if std::mem::replace(&mut self.told_empty, true) => {}
-                evict::Action::Empty => self.note_emptying(context, "holds nobody else's programs any more"),
-                // All have the least priority already; to stand still would cost them their connections.
+                evict::Action::Empty => self.note_emptying(context, "no longer hosts any guest processes"),
+                // All guest processes already have the lowest priority, and freezing them would break their
+                // connections.
                 evict::Action::Throttle | evict::Action::Freeze(_) => {}
             }
         }
@@ -94,28 +96,28 @@ impl Balancer {
     }
 }
 
-/// Lets all guests have next to no processor time, or their share again.
+/// Gives all guest processes almost no CPU time, or restores their normal share.
 fn yield_processors(families: &Families, yields: bool) {
     let bodies = || {
         let guests = families.guests().flat_map(|family| &family.status.processes);
         guests.map(|body| body.local_pid)
     };
     if let Err(error) = groups::yield_processors(bodies(), yields) {
-        tracing::warn!(%error, "guests may get more of the processors than is wanted");
+        tracing::warn!(%error, "cannot change the CPU weight of guest processes; they may get more CPU time than intended");
     }
-    // Where no control group can be made, priorities are all there is.
+    // Also set nice values, which are the only means where no cgroup can be created.
     let (former, priority) =
         if yields { (None, PRIORITY_LEAST) } else { (Some(PRIORITY_LEAST), PRIORITY_USUAL) };
     for thread in bodies().flat_map(|body| procfs::threads(body).unwrap_or_default()) {
         let thread = i32::try_from(thread).ok().and_then(Pid::from_raw);
         if former.is_none() || getpriority_process(thread).ok() == former {
-            // One that has just ended needs none.
+            // The thread may have just exited.
             let _ = thread.map(|thread| setpriority_process(Some(thread), priority));
         }
     }
 }
 
-/// The nodes to ask: `first`, and then all others that take anybody, in case that it may not go there.
+/// Returns the nodes to ask: `first`, followed by all other open nodes in case the process may not run on `first`.
 fn targets<'a>(
     nodes: impl Iterator<Item = &'a NodeLoad>,
     first: NodeNumber,
@@ -126,13 +128,13 @@ fn targets<'a>(
     order.into_iter().take(count).map(|node| (LoadEntry::of(node), Estimate::default())).collect()
 }
 
-/// One number for each family of the cluster.
+/// Returns a cluster-wide unique ID for a family.
 fn number_of(facts: &Facts) -> u64 {
     let NodeNumber(home) = node_number(facts.process.home);
     u64::from(home) << 32 | u64::from(facts.process.pid)
 }
 
-/// With it a thread gets a seventieth of what one of usual priority gets. No program is so nice by itself at a guest.
+/// Nice value of throttled threads, which get about 1/70 of a normal share. No guest process has this value otherwise.
 const PRIORITY_LEAST: i32 = 19;
 
 const PRIORITY_USUAL: i32 = 0;

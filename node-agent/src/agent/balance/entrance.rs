@@ -1,4 +1,4 @@
-//! Whether guests may come to this node, and who has said so: its users, its owner, or the cluster.
+//! Tracks whether this node is closed to guest processes, by its administrator, its owner or a drain.
 
 use std::io;
 use std::time::Duration;
@@ -12,24 +12,24 @@ use super::Balancing;
 use super::flag::Flag;
 use super::signs::Lookout;
 
-/// What keeps them out.
+/// The conditions that can close this node to guest processes.
 #[derive(Debug)]
 pub(super) struct Entrance {
-    /// Processes come and leave by load.
+    /// Whether automatic load balancing is enabled on this node.
     takes_part: bool,
     owner: Owner,
     owner_active: bool,
     lookout: Lookout,
-    /// No guests come here.
+    /// Set while guest processes are blocked.
     gate: Flag,
-    /// The owner has asked for this node.
+    /// Set when the owner has reclaimed this node.
     reclaim: Flag,
-    /// The cluster wants this node empty, as it was agreed last.
+    /// Set if the node was draining in the last known replicated state.
     drain: Flag,
 }
 
 impl Entrance {
-    /// As a former agent left it.
+    /// Restores the state that the previous agent saved.
     pub(super) fn new(options: Balancing, dirs: &Dirs) -> Entrance {
         let mut owner = Owner::default();
         let reclaim = Flag::load(dirs.flag("reclaimed"));
@@ -46,21 +46,21 @@ impl Entrance {
         }
     }
 
-    /// Whether processes come and leave by load.
+    /// Returns whether automatic load balancing is enabled on this node.
     pub(super) fn takes_part(&self) -> bool {
         self.takes_part
     }
 
-    /// Takes down whether the cluster wants this node empty.
+    /// Persists whether this node is being drained.
     pub(super) fn remember_drain(&mut self, drains: bool) {
         if let Err(error) = self.drain.set(drains) {
-            tracing::warn!(%error, "whether this node is drained is not remembered over a restart");
+            tracing::warn!(%error, "cannot save this node's drain state; it will be lost if the agent restarts");
         }
     }
 
-    /// Whether this node takes anybody, and why not. `drains` is what the cluster wants as far as this node has heard, and
-    /// `is_current` whether it has heard the others since its agent was started: before that, it knows what the one before
-    /// it knew.
+    /// Returns whether this node accepts incoming processes, and if not, why. `is_draining` comes from the replicated
+    /// state, and `is_current` is whether that state has been synchronized since the agent started. Until then, the
+    /// drain flag saved by the previous agent also counts.
     pub(super) fn doors(&self, drains: bool, is_current: bool) -> Doors {
         Doors {
             draining: drains || self.drain.is_set() && !is_current,
@@ -69,7 +69,7 @@ impl Entrance {
         }
     }
 
-    /// Why nobody may come here, whoever sends him.
+    /// Returns why this node accepts no guest processes, not even manually moved ones, if it is closed.
     pub(super) fn closed(&self, doors: Doors) -> Option<Closed> {
         match doors {
             doors if doors.draining => Some(Closed::Drained),
@@ -78,31 +78,31 @@ impl Entrance {
         }
     }
 
-    /// Lets no guests in any more, or lets them in again.
+    /// Blocks or unblocks new guest processes.
     ///
     /// # Errors
-    /// When it cannot be written down: a restart would forget it.
+    /// Fails if the setting cannot be saved to disk, since it would be lost on restart.
     pub(super) fn block(&mut self, blocks: bool) -> io::Result<()> {
         self.gate.set(blocks)
     }
 
-    /// The owner of this machine wants it back.
+    /// Marks this machine as reclaimed by its owner.
     pub(super) fn reclaim(&mut self, now: Duration) {
         self.owner_active = self.owner.step(Signs { reclaim: true, ..Signs::default() }, now);
-        // Anew, since its age counts.
+        // Recreate the flag file, because its modification time matters.
         if let Err(error) = self.reclaim.set(false).and_then(|()| self.reclaim.set(true)) {
-            tracing::warn!(%error, "a restart of the agent will forget that this node was reclaimed");
+            tracing::warn!(%error, "cannot save that this node was reclaimed; this will be lost if the agent restarts");
         }
     }
 
-    /// Looks whether the owner is at work here. `has_guests` tells whether some of them have yet to leave; processes for
-    /// which `is_excused` do not count as his work.
+    /// Checks whether the owner is active. `has_guests` is whether guest processes still have to leave. Processes for
+    /// which `is_excluded` returns true do not count as owner activity.
     pub(super) fn look(&mut self, now: Duration, has_guests: bool, is_excused: impl Fn(u32) -> bool) {
         let leave = self.owner_active && has_guests;
         let signs = self.lookout.look(now, is_excused);
         self.owner_active = self.owner.step(Signs { leave, ..signs }, now);
         if !self.owner_active {
-            // It is tried again at each look, and too old to count soon.
+            // A failure is harmless: removal is retried on every poll, and the flag soon expires.
             let _ = self.reclaim.set(false);
         }
     }
@@ -126,7 +126,7 @@ mod tests {
         first.reclaim(Duration::ZERO);
         assert_eq!(closed(&entrance(), false), Some(Closed::Reclaimed));
         first.remember_drain(true);
-        assert!(entrance().doors(false, false).draining, "nobody has said anything else yet");
+        assert!(entrance().doors(false, false).draining, "the saved drain must apply until the replicated state is current");
         assert!(!entrance().doors(false, true).draining);
     }
 }

@@ -1,4 +1,4 @@
-//! What is told of loads to whoever asks: what a move would bring, and where a program would start best.
+//! Answers users' queries about load: the benefit of migrating a process, and the best nodes for a new program.
 
 use cluster::membership::node_number;
 use policy::balance::placement::{self, Program};
@@ -10,7 +10,8 @@ use super::{Balancer, Context};
 use crate::api::Gain;
 
 impl Balancer {
-    /// What a move of a process of this node to each other node would bring, by what is known here.
+    /// Returns the estimated benefit of migrating a process of this home to each other node, based on the loads known
+    /// here.
     pub(in crate::agent) fn gains(&self, context: &Context<'_>, process: &ProcessId) -> Vec<(String, Gain)> {
         let residents = &self.residents;
         let (Some(facts), Some(resident)) = (self.facts_of(process), residents.get(process)) else {
@@ -36,9 +37,9 @@ impl Balancer {
         others.filter_map(gain).collect()
     }
 
-    /// The nodes where a program that asks for one processor would get on, best first; this one may be among them.
+    /// Returns the nodes on which a single-threaded program would run fastest, best first. This node may be among them.
     ///
-    /// Nobody keeps room for it: whoever starts it elsewhere asks there.
+    /// No capacity is reserved: a caller that starts the program on another node must request it there.
     pub(in crate::agent) fn best(&mut self, context: &Context<'_>, memory_bytes: Option<u64>) -> Vec<String> {
         let now = context.now;
         let me = node_number(context.me.id);
@@ -60,13 +61,13 @@ impl Balancer {
             .collect()
     }
 
-    /// As measured here, or as its guest told when it moved last.
+    /// Returns a family's usage as measured here, or else as its guest reported at its last migration.
     fn facts_of(&self, process: &ProcessId) -> Option<Facts> {
         let measured = self.facts().into_iter().find(|facts| facts.process == *process);
         measured.or_else(|| self.residents.get(process)?.told.clone())
     }
 
-    /// This node's load as it is, or another one's as it was told.
+    /// Returns this node's current load, or another node's load from gossip.
     fn load_of(&self, context: &Context<'_>, node: NodeNumber) -> Option<NodeLoad> {
         let now = context.now;
         if node == node_number(context.me.id) {

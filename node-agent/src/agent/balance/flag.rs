@@ -1,12 +1,11 @@
-//! What an agent was told and the next one must know: this node lets no guests in, its owner wants it back, the cluster
-//! wants it empty.
+//! Flags that survive an agent restart: whether this node is blocked, reclaimed or draining.
 
 use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Set as long as its file is there.
+/// A persistent flag, which is set as long as its file exists.
 #[derive(Debug)]
 pub(in crate::agent) struct Flag {
     file: PathBuf,
@@ -14,7 +13,7 @@ pub(in crate::agent) struct Flag {
 }
 
 impl Flag {
-    /// As a former agent left it.
+    /// Loads the flag as the previous agent left it.
     pub(super) fn load(file: PathBuf) -> Flag {
         let is_set = file.exists();
         Flag { file, is_set }
@@ -24,15 +23,15 @@ impl Flag {
         self.is_set
     }
 
-    /// Whether it was set, and not longer ago than this.
+    /// Returns whether the flag was set less than `age` ago.
     pub(super) fn is_set_since(&self, age: Duration) -> bool {
         let set = self.file.metadata().and_then(|file| file.modified());
-        // What seems to lie ahead is of a clock that was put back since.
+        // A modification time in the future means that the clock was set back; treat it as now.
         set.is_ok_and(|set| set.elapsed().unwrap_or_default() < age)
     }
 
     /// # Errors
-    /// When the file cannot be made or removed; then all is as before.
+    /// Fails if the file cannot be created or removed; the flag is then unchanged.
     pub(in crate::agent) fn set(&mut self, set: bool) -> io::Result<()> {
         if set == self.is_set {
             return Ok(());

@@ -1,4 +1,4 @@
-//! What this home remembers of the programs that it has run: the next run of one is taken to be like the last ones.
+//! Persistent profiles of the programs run on this home, from which each program's next run is predicted.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -10,28 +10,28 @@ use policy::balance::profile::{Profiles, Run};
 
 use super::talk::Facts;
 
-/// Profiles, and the file that keeps them over a restart.
+/// Program profiles and the file in which they are saved.
 #[derive(Debug)]
 pub(super) struct History {
     profiles: Profiles,
     file: PathBuf,
-    /// Runs were noted since the file was written.
+    /// Whether runs were recorded since the file was last written.
     is_newer: bool,
     written: Duration,
 }
 
 impl History {
-    /// What a former agent left.
+    /// Loads the profiles that the previous agent saved.
     pub(super) fn load(file: PathBuf) -> History {
         let profiles = read_json(&file).unwrap_or_else(|error| {
-            tracing::warn!("what was known of programs is forgotten: {error}");
+            tracing::warn!("cannot load the program profiles, starting without them: {error}");
             None
         });
         let profiles = profiles.unwrap_or_default();
         History { profiles, file, is_newer: false, written: Duration::ZERO }
     }
 
-    /// A run of this program has ended, as far as it was seen.
+    /// Records a finished run of `program` with its last observed usage.
     pub(super) fn note(&mut self, program: &str, last: &Facts) {
         let Facts { age_s, calls_per_cpu_s, mem_mib, .. } = *last;
         if mem_mib > MEM_MAX_MIB {
@@ -41,7 +41,7 @@ impl History {
         self.is_newer = true;
     }
 
-    /// A new program with the calls and the memory that it had in earlier runs.
+    /// Returns the usage of a new program, with the call rate and memory predicted from its earlier runs.
     pub(super) fn expect(&self, program: &str, facts: Facts) -> Facts {
         let Some(known) = self.profiles.expect(program) else { return facts };
         let mem_mib = facts.mem_mib.max(known.mem_mib);
@@ -53,28 +53,29 @@ impl History {
         self.profiles.recent_cpu_s(program)
     }
 
-    /// Writes the file if there is something new, now and then: whoever kills the agent costs it a minute of that.
+    /// Saves the profiles if they have changed, at most once a minute. Killing the agent loses up to a minute of
+    /// updates.
     pub(super) fn keep(&mut self, now: Duration) {
         if !self.is_newer || now.saturating_sub(self.written) < WRITE_EVERY {
             return;
         }
         (self.is_newer, self.written) = (false, now);
         let (file, profiles) = (self.file.clone(), self.profiles.clone());
-        // It can be long, and the agent has other things to do.
+        // The file can be large, so write it off the agent's thread.
         std::thread::spawn(move || {
             if let Err(error) = write_json(&file, &profiles) {
-                tracing::warn!("what is known of programs is not remembered over a restart: {error}");
+                tracing::warn!("cannot save the program profiles; they will be lost if the agent restarts: {error}");
             }
         });
     }
 }
 
-/// What tells the program of a process from others: its file, and the script that an interpreter runs. It is a number
-/// without a meaning, since arguments can hold secrets. Nothing as long as the process is still `homing` itself. Names are
-/// only compared: a file system that the user has chosen may not answer.
+/// Returns a key for the program that a process runs: a hash of its executable path and, for an interpreter, its
+/// script. It is hashed because arguments can contain secrets. Returns `None` while the process is still `homing`
+/// itself. Paths are compared but never accessed, because a file system chosen by the user could hang.
 pub(super) fn program(pid: u32, homing: &Path) -> Option<String> {
     let file = fs::read_link(format!("/proc/{pid}/exe")).ok().filter(|file| file != homing)?;
-    // One that is just becoming another program has no arguments for a moment.
+    // During `exec`, the command line is briefly empty.
     let arguments =
         fs::read(format!("/proc/{pid}/cmdline")).ok().filter(|arguments| !arguments.is_empty())?;
     let script = arguments.split(|byte| *byte == 0).nth(1).filter(|argument| looks_like_a_file(argument));
@@ -87,10 +88,10 @@ fn looks_like_a_file(argument: &[u8]) -> bool {
     !argument.starts_with(b"-") && argument.iter().any(|byte| b"./".contains(byte))
 }
 
-/// Guests tell how much memory a program has, and no machine has so much.
+/// Plausibility limit for the memory size that a guest reports, in MiB.
 const MEM_MAX_MIB: f64 = 1e8;
 
-/// Between two writes of the file.
+/// Minimum interval between two writes of the file.
 const WRITE_EVERY: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The home of a family, which alone moves it: is the wish a good one, and which node takes it?
+//! The home's side of load balancing: validates a rebalance request and finds a target that accepts the family. Only
+//! home may migrate it.
 
 use std::time::Duration;
 
@@ -15,32 +16,32 @@ use super::talk::{Facts, Room, RoomAnswer, Wish};
 use super::{Action, Balancer, Context};
 use crate::agent::protocol::PeerResponse;
 
-/// A wish whose targets are being asked.
+/// A rebalance request whose candidate targets are being asked for capacity.
 #[derive(Debug)]
 pub(in crate::agent) struct Inquiry {
     wish: Wish,
-    /// Among the targets of the wish.
+    /// Search over the request's candidate targets.
     search: Search<LoadEntry>,
-    /// The target that is asked now.
+    /// The target that is currently being asked.
     asked: Option<Question<LoadEntry>>,
-    /// Where the guest waits for the decision.
+    /// Channel on which the guest waits for the decision.
     reply: Option<oneshot::Sender<PeerResponse>>,
 }
 
 impl Inquiry {
-    /// The family that it is about.
+    /// Returns the family that is being negotiated for.
     pub(super) fn process(&self) -> ProcessId {
         self.wish.facts.process
     }
 
-    /// Returns the family's figures if `node` is being asked for room right now.
+    /// Returns the family's usage if `node` is currently being asked for capacity.
     pub(super) fn facts_if_asking(&self, node: NodeNumber) -> Option<&Facts> {
         self.asked.filter(|question| question.node.node == node.0).map(|_| &self.wish.facts)
     }
 }
 
 impl Balancer {
-    /// Takes up a wish of `from`, which must hold the body, and asks its targets one after the other.
+    /// Handles a rebalance request from node `from`, which must host the body, by asking the targets one after another.
     pub(in crate::agent) fn begin_inquiry(
         &mut self,
         context: &Context<'_>,
@@ -65,7 +66,8 @@ impl Balancer {
         let resident = self.resident(process);
         wish.facts.dirty_mib_s = resident.dirty_mib_s;
         if !is_own {
-            // Of those who are here more is known than what they are expected to need.
+            // Only for a remote family: a local one has measurements, which are better than the request's predicted
+            // usage.
             resident.told = Some(wish.facts.clone());
         }
         let journey = &resident.journey;
@@ -75,7 +77,7 @@ impl Balancer {
         wish.targets
             .retain(|(there, _)| journey.may_go_to(NodeNumber(there.node), wish.cause, now, &tunables));
         if resident.refused && wish.cause != Cause::Benefit && !wish.targets.is_empty() {
-            // The best one may be just the one that can never take it.
+            // Ask a random target first, because the best one may be the very one that always refuses this family.
             let other = self.random.below(wish.targets.len());
             wish.targets.swap(0, other);
         }
@@ -83,7 +85,7 @@ impl Balancer {
         self.ask_next(context, process);
     }
 
-    /// Asks the next target for room; without one the family stays.
+    /// Asks the next target for capacity. If there is none, the family stays.
     fn ask_next(&mut self, context: &Context<'_>, process: ProcessId) {
         let now = context.now;
         let Some(mut inquiry) = self.inquiries.remove(&process) else { return };
@@ -91,7 +93,7 @@ impl Balancer {
         let Some(question) = inquiry.asked else { return self.end_inquiry(inquiry, None, now) };
         let Wish { facts, cause, here, benefit_min_s, .. } = inquiry.wish.clone();
         let benefit_min_s = if cause == Cause::Start { question.benefit_min_s } else { benefit_min_s };
-        // It may come back only through its home, whose agent may have forgotten by then where it was.
+        // Send the nodes that the family left: by the time that it could return, home's agent may have forgotten them.
         let leaves = std::iter::once((NodeNumber(here.node), Duration::ZERO));
         let left = leaves.chain(self.resident(process).journey.left(now)).collect();
         let room = Room { facts, cause, here, benefit_min_s, left };
@@ -132,15 +134,15 @@ impl Balancer {
         let Some(decision) = decision(&inquiry, &answer, confirmed) else {
             return self.end_inquiry(inquiry, None, now);
         };
-        // Somebody may have pinned or moved it meanwhile.
+        // The family may have been pinned or moved while waiting for the reply.
         if !self.is_free(context, &process, decision.cause) {
             return self.end_inquiry(inquiry, None, now);
         }
         self.wanted.push(Action::Move { inquiry: Box::new(inquiry), decision: Box::new(decision) });
     }
 
-    /// The target that was asked is busier than the wish says. A program that has just begun may go there all the same if
-    /// the others are no better.
+    /// Records that the queried target is busier than assumed. A new program may still go there if the other targets
+    /// are no better.
     fn knows_better(&mut self, context: &Context<'_>, process: ProcessId, truth: &LoadEntry) {
         let distance = self.distances(context);
         let Balancer { inquiries, tunables, .. } = self;
@@ -154,24 +156,24 @@ impl Balancer {
         }
     }
 
-    /// The family goes to this node, or stays.
+    /// Ends a negotiation: the family migrates to `to`, or stays if that is `None`.
     pub(in crate::agent) fn end_inquiry(&mut self, inquiry: Inquiry, to: Option<NodeNumber>, now: Duration) {
         match inquiry.reply {
-            // A guest that has not waited for it asks again.
+            // If the guest has stopped waiting, it will send another request.
             Some(reply) => drop(reply.send(PeerResponse::Decided(to))),
             None if to.is_none() => self.stays(inquiry.wish.facts.process, now),
             None => {}
         }
     }
 
-    /// Whether a process of this node may move for this reason now: it is in care, nobody has put it where it is, and
-    /// nobody is about to move it. A guest whose node is needed cannot stay, whoever has put it there.
+    /// Returns whether a process of this home may migrate for this cause now: it is managed, not pinned, and not
+    /// already being negotiated for or migrated. Eviction from a guest overrides a pin.
     pub(in crate::agent) fn is_free(&self, context: &Context<'_>, process: &ProcessId, cause: Cause) -> bool {
         let is_away = context.is_away(process);
         let mut sharers = self.sharers.get(&process.pid).into_iter().flatten();
         let is_pinned = context.programs.is_pinned(process)
             || sharers.any(|pid| context.programs.is_process_pinned(*pid));
-        // Who has ended is in nobody's care, but its family goes on.
+        // A process that has exited is no longer managed, but its family may still be running away from home.
         (is_away || !context.programs.cared_of(process).is_empty())
             && (!is_pinned || !cause.is_load() && is_away)
             && !self.inquiries.contains_key(process)
@@ -179,7 +181,7 @@ impl Balancer {
     }
 }
 
-/// The move with the numbers of both sides; nothing if they make no sense.
+/// Builds the decision from the figures of both nodes. Returns `None` if they are invalid.
 fn decision(inquiry: &Inquiry, answer: &RoomAnswer, confirmed: Estimate) -> Option<Decision> {
     let side = |entry: &LoadEntry| entry.load().ok().map(|load| Side::from(&load));
     let Question { node: there, claimed, .. } = inquiry.asked?;

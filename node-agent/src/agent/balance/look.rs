@@ -1,4 +1,4 @@
-//! What a balancer does about once a second, and what it hears from others.
+//! The balancer's periodic work, and its handling of messages from other nodes.
 
 use std::collections::HashSet;
 
@@ -12,7 +12,8 @@ use super::meter::{Appetite, Subject};
 use super::{Balancer, Context, EAGER_TICK, News};
 
 impl Balancer {
-    /// Lets time pass: this node measures, tells its load, and looks for a better place for one of its families.
+    /// Does the periodic work that is due: measures and gossips this node's load, and searches for better nodes for its
+    /// families.
     pub(in crate::agent) fn tick(&mut self, context: &Context<'_>) {
         let now = context.now;
         let looks = self.is_due_to_look(now);
@@ -26,24 +27,24 @@ impl Balancer {
         }
         self.tell_load(context);
         if looks {
-            // Who is told to give away does so, whatever the load.
+            // A drain or reclaim evicts processes regardless of load.
             self.empty(context);
         }
         if looks {
             self.seek(context);
             self.split_crowded(context);
         }
-        // A round that could not be held has to wait for the next look.
+        // A gossip round that could not be sent waits for the next poll.
         let round = self.gossip.next_round().filter(|round| *round > now);
         self.due = round.map_or(self.next_look, |round| round.min(self.next_look));
     }
 
-    /// Takes in what others say.
+    /// Handles a message from another node.
     pub(in crate::agent) fn hear(&mut self, context: &Context<'_>, news: News) {
         let now = context.now;
         match news {
             News::Gossip { mut message } => {
-                // Others may have old news of the dead, and make up nodes.
+                // Peers may send stale entries for dead nodes, or entries for nodes that do not exist.
                 let members: HashSet<u32> =
                     context.peers.members.iter().map(|member| node_number(member.id).0).collect();
                 message.entries.retain(|entry| {
@@ -56,7 +57,7 @@ impl Balancer {
         }
     }
 
-    /// A node is no longer connected, or dead: nothing goes there.
+    /// Forgets the load of a node that is disconnected or dead, so that nothing migrates there.
     pub(in crate::agent) fn lose_sight(&mut self, node: NodeNumber) {
         self.gossip.step(gossip::Event::Left(node));
     }
@@ -87,7 +88,8 @@ impl Balancer {
         self.history.keep(now);
     }
 
-    /// The families that run here: managed processes at home, each with those that share its memory, and the guests.
+    /// Returns the families that run here: managed local processes, each with those that share its memory, and guest
+    /// families.
     fn subjects(&self, context: &Context<'_>) -> Vec<Subject> {
         let told = |process: &ProcessId| self.arrivals.get(process).map(|arrival| arrival.told);
         let followers: HashSet<u32> = self.sharers.values().flat_map(|group| &group[1..]).copied().collect();
@@ -96,7 +98,7 @@ impl Balancer {
             let start_ticks = context.programs.care.get(pid)?.start_ticks;
             let process = ProcessId { home: context.me.id, pid, start_ticks };
             let told = told(&process);
-            // Of one that has come home it would tell nothing.
+            // The age of a process that has come home says nothing about how long it has run here.
             let lived = proc::age(start_ticks).filter(|_| told.is_none());
             let pids = self.sharers.get(&pid).cloned().unwrap_or_else(|| vec![pid]);
             let readings = || pids.iter().map(|pid| context.programs.care.seen(*pid));
@@ -118,7 +120,7 @@ impl Balancer {
         natives.chain(guests).collect()
     }
 
-    /// This node's load as it is, without what is promised; nothing until everything has been measured once.
+    /// Returns this node's current load without reservations, or `None` until everything has been measured once.
     pub(super) fn load(&self, context: &Context<'_>) -> Option<NodeLoad> {
         let load = self.own_load.load(node_number(context.me.id), self.meter.demand(), context.sample)?;
         Some(load.with_doors(self.doors(context)))
@@ -135,5 +137,5 @@ fn peers(context: &Context<'_>, partners: &[(String, f64)], appetite: &Appetite)
     peers
 }
 
-/// Looks come earlier or later by up to this part of their distance, so that nodes do not look together.
+/// Maximum deviation of a poll from its schedule, as a fraction of the interval, so that nodes do not poll in step.
 const LOOK_JITTER: f64 = 0.1;

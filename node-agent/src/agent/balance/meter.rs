@@ -1,8 +1,8 @@
-//! What each family here asks for, from what the kernel counts.
+//! Derives the resource demand of each local family from the kernel's counters.
 //!
-//! The kernel counts for how long a thread ran and for how long it waited for a processor. For the rest of the time it
-//! waited for something else. So on a free machine it would run for `ran` of each `ran + rest`: that much of a processor
-//! it asks for, however crowded this one is.
+//! The kernel counts how long a thread ran and how long it waited for a core; the rest of the time it slept. On an idle
+//! machine it would run for the fraction `run / (run + sleep)` of the time. That is its CPU demand, however overloaded
+//! this machine is.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,30 +11,30 @@ use transport::ProcessId;
 
 use super::count::{Counted, Did, Times, WHOLE, count, seconds};
 
-/// What one family asks for.
+/// Measured resource usage of one family.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Appetite {
-    /// Processors that it would keep busy.
+    /// CPU demand: the cores that the family would keep busy.
     pub(super) demand: f64,
-    /// CPU-seconds that it has used, at earlier nodes too.
+    /// CPU-seconds used, including on earlier nodes.
     pub(super) age_s: f64,
-    /// CPU-seconds that it has asked for here, whether it was given them or had to wait.
+    /// CPU-seconds demanded on this node, whether the family ran or waited for a core.
     pub(super) asked_s: f64,
     /// Resident memory, in MiB.
     pub(super) mem_mib: f64,
-    /// CPU-seconds per second.
+    /// CPU actually used, in CPU-seconds per second.
     busy: f64,
     /// Calls that are forwarded home, or would be, per second.
     calls_per_s: f64,
 }
 
 impl Appetite {
-    /// What is known of a family that has not been looked at here.
+    /// Creates a measurement from reported figures, for a family that has not been measured here yet.
     pub(super) fn told(demand: f64, age_s: f64) -> Appetite {
         Appetite { demand, age_s, ..Appetite::default() }
     }
 
-    /// Calls that are forwarded home, or would be, per CPU-second.
+    /// Returns the calls per CPU-second that are forwarded home, or would be.
     pub(super) fn calls_per_cpu_s(&self) -> f64 {
         self.per_cpu_s(self.calls_per_s)
     }
@@ -44,25 +44,25 @@ impl Appetite {
     }
 }
 
-/// A family to look at.
+/// A family to be measured.
 #[derive(Clone, Debug)]
 pub(super) struct Subject {
     pub(super) process: ProcessId,
-    /// Its processes, as this node numbers them.
+    /// PIDs of the family's processes on this node.
     pub(super) pids: Vec<u32>,
-    /// Forwarded calls per second of one that is away from home.
+    /// Forwarded calls per second, if the family is away from home.
     pub(super) calls_per_s: Option<f64>,
-    /// Of one that has just come: what its last node said.
+    /// Usage reported by the previous node, if the family has just arrived.
     pub(super) told: Option<Appetite>,
-    /// For how long it has lived, if it has done so here.
+    /// Time since the process started, if it has run only on this node.
     pub(super) lived: Option<Duration>,
-    /// It has done next to nothing lately, so there is nothing to count.
+    /// Whether the family has been nearly idle lately, so that its counters need not be read.
     pub(super) rests: bool,
-    /// What is counted was done after this time, on the clock of the looks.
+    /// End of the family's last idle period, on the meter's clock. New activity is attributed to the time since then.
     pub(super) rested_until: Option<Duration>,
 }
 
-/// Remembers what the last look saw, since all of it are differences.
+/// Measures families. Keeps each family's previous sample, because all rates are differences between samples.
 #[derive(Debug, Default)]
 pub(super) struct Meter(BTreeMap<ProcessId, LastLook>);
 
@@ -70,19 +70,19 @@ pub(super) struct Meter(BTreeMap<ProcessId, LastLook>);
 struct LastLook {
     at: Duration,
     counted_at: Duration,
-    /// When it was first measured here.
+    /// When the family was first measured here.
     arrived: Duration,
     threads: BTreeMap<u32, Times>,
     calls: u64,
-    /// There was a look before, or something was told.
+    /// Whether there is an earlier sample or a reported usage to smooth against.
     known: bool,
-    /// What it asked for at its last node.
+    /// CPU demand that the previous node reported.
     told_demand: f64,
     appetite: Appetite,
 }
 
 impl Meter {
-    /// Looks at these families, and forgets all others.
+    /// Measures these families, and forgets all others.
     pub(super) fn look(&mut self, now: Duration, subjects: &[Subject]) {
         for subject in subjects {
             match self.0.get_mut(&subject.process) {
@@ -98,17 +98,17 @@ impl Meter {
         self.0.remove(process);
     }
 
-    /// What a family asks for.
+    /// Returns the measured usage of a family.
     pub(super) fn get(&self, process: &ProcessId) -> Option<&Appetite> {
         self.0.get(process).map(|seen| &seen.appetite)
     }
 
-    /// What each family asks for.
+    /// Returns the measured usage of every family.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&ProcessId, &Appetite)> {
         self.0.iter().map(|(process, seen)| (process, &seen.appetite))
     }
 
-    /// Processors that all of them ask for.
+    /// Returns the total CPU demand of all families, in cores.
     pub(super) fn demand(&self) -> f64 {
         self.0.values().map(|seen| seen.appetite.demand).sum()
     }
@@ -120,11 +120,11 @@ impl LastLook {
         let lived_s = subject.lived.map_or(0.0, |lived| lived.as_secs_f64());
         let since_birth =
             (lived_s >= SHOWN_AFTER_S).then(|| counted.since(|_, _| Times::default(), 0, lived_s));
-        // Whoever comes without a word was sent by a person, and nobody sends what is about to end.
+        // A guest process that arrives without reported usage was moved by a user, so it is probably not about to exit.
         let age_s = if subject.calls_per_s.is_some() { SENT_AGE_S } else { 0.0 };
         let told = subject.told.unwrap_or_else(|| Appetite::told(0.0, age_s));
         let appetite = match since_birth {
-            // Until the next look it is taken to go on as it has begun.
+            // Until the next sample, assume that the family continues as it has behaved since it started.
             Some(Did { ran_s, demand, calls_per_s }) => Appetite {
                 demand,
                 asked_s: demand * lived_s.min(SMOOTHED_OVER_S),
@@ -164,7 +164,7 @@ impl LastLook {
         };
         let elapsed_s = now.saturating_sub(since).as_secs_f64().max(ELAPSED_MIN_S);
         let before = |thread: u32, times: Times| {
-            // A process that is only now looked at as a whole has not done all its work since the last look.
+            // When a process is first counted as a whole, its total CPU time is not all from this interval.
             let unseen = if thread & WHOLE != 0 { times } else { Times::default() };
             self.threads.get(&thread).copied().unwrap_or(unseen)
         };
@@ -172,15 +172,16 @@ impl LastLook {
         let Counted { threads, calls, mem_mib } = counted;
         let calls_per_s = subject.calls_per_s.unwrap_or(calls_per_s);
         if subject.calls_per_s.is_some() {
-            // Away from home it waits for its calls, which says nothing of how much it would compute without that.
+            // Away from home a family waits for forwarded calls, which hides how much CPU it would otherwise use.
             demand = demand.max(self.told_demand.min(demand + calls_per_s * CALL_S_MAX));
-            // A home that is still sending its other workers answers slowly, and this node would take too many of them.
+            // A home that is still sending its other workers replies slowly, and this node would accept too many of
+            // them.
             if now < self.arrived + SETTLES_WITHIN {
                 demand = demand.max(self.told_demand);
             }
         }
-        // A first measure is better than nothing; later ones are smoothed.
-        // Nor is the start of a program, with its burst of calls, worth remembering.
+        // Take the first sample as it is, and smooth later ones. Also discard the history of a program's startup, with
+        // its burst of calls.
         let has_started = self.appetite.age_s >= STARTED_AFTER_S || subject.calls_per_s.is_some();
         let weight = if self.known && has_started { 1.0 - (-elapsed_s / SMOOTHED_OVER_S).exp() } else { 1.0 };
         let smooth = |old: f64, new: f64| old + weight * (new - old);
@@ -197,28 +198,28 @@ impl LastLook {
     }
 }
 
-/// Between two looks there is more time than this, in seconds.
+/// Lower bound on the time between two samples, in seconds.
 const ELAPSED_MIN_S: f64 = 0.001;
 
-/// A younger process has shown nothing yet, in seconds.
+/// Minimum lifetime, in seconds, before a process's counters are used to estimate its demand.
 const SHOWN_AFTER_S: f64 = 0.1;
 
 /// CPU-seconds after which a program has loaded its libraries and read its input.
 const STARTED_AFTER_S: f64 = 0.1;
 
-/// For this long after its arrival a guest counts at least as much as its last node said.
+/// Time after its arrival during which a guest process is assumed to demand at least what its previous node reported.
 const SETTLES_WITHIN: Duration = Duration::from_secs(5);
 
-/// Time over which a load is smoothed, in seconds.
+/// Time constant for smoothing loads, in seconds.
 const SMOOTHED_OVER_S: f64 = 2.0;
 
-/// CPU-seconds that a family is taken to have used before a person sent it here.
+/// CPU-seconds that a family is assumed to have used before a user moved it here.
 const SENT_AGE_S: f64 = 1.0;
 
-/// For how long somebody may wait for a forwarded call who would not wait for it at home, in seconds.
+/// Maximum wait per forwarded call, in seconds, that is attributed to forwarding rather than to the call itself.
 const CALL_S_MAX: f64 = 0.01;
 
-/// Below this use of a processor, calls per CPU-second say nothing.
+/// Lower bound on CPU use when computing rates per CPU-second, which are meaningless below it.
 const BUSY_MIN: f64 = 0.001;
 
 #[cfg(test)]

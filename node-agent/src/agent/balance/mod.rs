@@ -1,11 +1,12 @@
-//! Processes that move by load: this node's part in it.
+//! This node's part in automatic load balancing.
 //!
-//! A thin room between what is measured and what the [policy](policy::balance) makes of it. Once a second it looks at
-//! the families that run here, tells other nodes its load, and twice a second it asks whether one of them would fare
-//! better elsewhere. Home has the last word on each move and lets its mover do it, as if a person had asked.
+//! A thin layer between the measurements and the [policy](policy::balance). Once a second it measures the families that
+//! run here and gossips this node's load; twice a second it checks whether a family would run faster elsewhere. Home
+//! makes the final decision on each migration, and its mover executes it like one requested by a user.
 //!
 //! ```text
-//!   meter, capacity ──▶ load ──▶ gossip ──▶ datagrams         others' loads ──▶ policy ──▶ wish ──▶ inquiry ──▶ mover
+//! meter, capacity ──▶ own load ──▶ gossip ──▶ datagrams
+//! other nodes' loads ──▶ policy ──▶ rebalance request ──▶ negotiation ──▶ mover
 //! ```
 
 use std::collections::BTreeMap;
@@ -61,18 +62,18 @@ pub mod talk;
 mod target;
 mod tell;
 
-/// How a node takes part.
+/// Load-balancing options of a node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Balancing {
-    /// Whether processes come and leave by load; it tells its load in any case.
+    /// Whether processes migrate to and from this node automatically. The node gossips its load either way.
     pub moves: bool,
-    /// Its processors, if it is not to find out.
+    /// Number of cores, overriding detection.
     pub cores: Option<f64>,
-    /// Their speed, if it is not to find out.
+    /// CPU speed, overriding the benchmark.
     pub speed: Option<f64>,
-    /// It is one of several nodes of a machine, whose load tells nothing about it.
+    /// Whether the node shares its machine with other nodes, so that machine-wide load figures do not apply to it.
     pub is_part: bool,
-    /// Users who have their machine back, without asking for it, as soon as they are at work at it.
+    /// UIDs of the users whose activity on this machine reclaims it automatically.
     pub owners: Vec<u32>,
 }
 
@@ -82,35 +83,35 @@ impl Default for Balancing {
     }
 }
 
-/// What a balancer hears from outside.
+/// A message to the balancer from another node.
 #[derive(Debug)]
 pub(super) enum News {
-    /// A member tells loads.
+    /// A gossip message from a member.
     Gossip { message: Message },
-    /// A node that was asked for room has answered, or did not.
+    /// The reply to a capacity request, or `None` if the node did not reply.
     Room { process: ProcessId, answer: Option<RoomAnswer> },
-    /// Home has decided where a guest of this node goes, or that it stays.
+    /// Home's decision on where a guest process of this node goes, or `None` if it stays.
     Decided { process: ProcessId, to: Option<NodeNumber> },
 }
 
-/// What a balancer wants done: it talks to nobody and moves nothing itself.
+/// An action that the agent performs for the balancer, which itself sends no messages and starts no migrations.
 #[derive(Debug)]
 pub(super) enum Action {
-    /// Send these members a datagram.
+    /// Send a datagram to these members.
     Send { to: Vec<NodeNumber>, bytes: Vec<u8> },
-    /// Tell the home of a guest what would be better for it, which answers by [`News::Decided`].
+    /// Send a rebalance request to the home of a guest process. The reply arrives as [`BalancerMessage::Decided`].
     Wish(Box<Wish>),
-    /// Ask a node for room, which answers by [`News::Room`].
+    /// Ask a node for capacity. The reply arrives as [`BalancerMessage::CapacityReplied`].
     AskForRoom { node: NodeId, room: Box<Room> },
-    /// Move a family if nothing is against it, and say so to [`Balancer::end_inquiry`].
+    /// Migrate a family if that is allowed, and report the result to [`Balancer::finish_negotiation`].
     Move { inquiry: Box<Inquiry>, decision: Box<Decision> },
     /// Bring a family home, so that its processes can leave one by one.
     Split { process: ProcessId, reason: String },
-    /// Tell the users of this node, and of this process if one is named.
+    /// Add an entry to the event log, about process `pid` if given and otherwise about this node.
     Note { pid: Option<u32>, text: String },
 }
 
-/// What a node knows of loads, and what it has promised and asked for.
+/// Load-balancing state of a node: known loads, reservations and pending requests.
 #[derive(Debug)]
 pub(super) struct Balancer {
     tunables: Tunables,
@@ -122,62 +123,63 @@ pub(super) struct Balancer {
     next_look: Duration,
     /// Until this time polls are more frequent, because a run has just started.
     eager_until: Duration,
-    /// When there is something to do: a look, or a round of gossip.
+    /// Time of the next poll or gossip round, whichever is earlier.
     due: Duration,
     residents: BTreeMap<ProcessId, Resident>,
-    /// Processes at home that share memory, by the oldest of them, which stands for all.
+    /// Groups of local processes that share memory, keyed by the oldest one, which represents the group.
     sharers: BTreeMap<u32, Vec<u32>>,
-    /// Families that are on their way out, and since when.
+    /// Families that are about to leave this node, with the time of the request.
     leaving: BTreeMap<ProcessId, Duration>,
     sends: Sends,
     brake: Brake,
     desk: Desk,
     arrivals: BTreeMap<ProcessId, Arrival>,
-    /// Whom each guest talks to by direct ways, the busiest first. All else goes through its home, and counts as calls.
+    /// Direct-channel peers of each guest family, busiest first. All other traffic goes through its home and counts as
+    /// calls.
     peers: BTreeMap<ProcessId, Vec<policy::balance::Peer>>,
     inquiries: BTreeMap<ProcessId, Inquiry>,
     eviction: Option<(Cause, Eviction)>,
-    /// Whether guests were told to leave the processors to others.
+    /// Whether guest processes are throttled; `None` until this agent has first set that.
     guests_yield: Option<bool>,
-    /// It was told that the guests have left.
+    /// Whether the end of the current eviction has been logged.
     told_empty: bool,
     history: History,
     round_trips: RoundTrips,
-    /// What is to be done, and was not taken yet.
+    /// Actions that the agent has not collected yet.
     wanted: Vec<Action>,
 }
 
-/// What is remembered of a family that is or has its home here.
+/// Balancing state of a family that runs on this node or has its home here.
 #[derive(Debug, Default)]
 struct Resident {
     journey: Journey,
-    /// It is not asked for again before this time.
+    /// No new migration is requested for the family before this time.
     quiet_until: Duration,
-    /// It was told that this one cannot be moved.
+    /// Whether a migration of the family has been refused outright. Only the first refusal is logged.
     refused: bool,
-    /// What is known of it: as it was measured here last, or as its guest told when it was to move.
+    /// Last known usage: as measured here, or as its guest reported in a rebalance request.
     told: Option<Facts>,
-    /// MiB that it changes in a second, as home has learned by its last move.
+    /// Rate at which the family dirtied memory during its last migration, in MiB/s.
     dirty_mib_s: f64,
-    /// What tells its program from others.
+    /// Key of the family's program in the profile store.
     program: Option<String>,
     /// The command name at the time `program` was determined; `exec` changes it.
     command: String,
-    /// CPU-seconds that it has used at home.
+    /// CPU-seconds that the family has used at home.
     home_cpu_s: f64,
-    /// It shared memory with other processes when it was last at home.
+    /// Whether the process shared memory with other processes when it was last at home.
     has_sharers: bool,
-    /// It is not brought home to be split before this time.
+    /// The family is not brought home to be split before this time.
     whole_until: Duration,
 }
 
-/// A family that was promised room.
+/// A family for which this node has reserved capacity.
 #[derive(Debug)]
 struct Arrival {
     told: Appetite,
     dirty_mib_s: f64,
     journey: Journey,
-    /// Since when it was promised, or on its way.
+    /// Time of the reservation, or of the start of the transfer.
     since: Duration,
     on_its_way: bool,
 }
@@ -185,7 +187,7 @@ struct Arrival {
 impl Balancer {
     pub(super) fn new(me: NodeId, options: Balancing, dirs: &Dirs) -> Balancer {
         let seed = unix_ms() ^ u64::from(node_number(me).0) << 32;
-        // A clock that went back since the last start means that others believe the old entry for half a minute.
+        // If the clock was set back since the last start, peers keep the old entry until it expires after 30 s.
         let incarnation = u32::try_from(unix_ms() / 1000).unwrap_or(u32::MAX);
         Balancer {
             tunables: Tunables::default(),
@@ -215,7 +217,7 @@ impl Balancer {
         }
     }
 
-    /// When [`Balancer::tick`] is due next, since the start of the agent.
+    /// Returns when [`Balancer::tick`] is next due, relative to the start of the agent.
     pub(super) fn next_due(&self) -> Duration {
         self.due
     }
@@ -225,7 +227,7 @@ impl Balancer {
         now >= self.next_look
     }
 
-    /// Polls more often for a moment: most programs start their workers right at the beginning.
+    /// Polls more often for a short time, because most programs start their workers right away.
     pub(super) fn expect_workers(&mut self, now: Duration) {
         self.eager_until = now + EAGER_FOR;
         self.next_look = self.next_look.min(now + EAGER_TICK);
@@ -237,12 +239,12 @@ impl Balancer {
         self.own_load.apply_capacity(sample);
     }
 
-    /// Returns whether this node moves processes by load at all.
+    /// Returns whether automatic load balancing is enabled on this node.
     pub(super) fn takes_part(&self) -> bool {
         self.entrance.takes_part()
     }
 
-    /// What is to be done since this was asked last.
+    /// Takes the actions queued since the last call.
     pub(super) fn wanted(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.wanted)
     }
@@ -251,7 +253,7 @@ impl Balancer {
         self.wanted.push(Action::Note { pid, text });
     }
 
-    /// A program that has just begun, as its earlier runs were.
+    /// Returns the usage of a new program, with the values predicted from its earlier runs.
     fn as_ever(&self, facts: Facts) -> Facts {
         match self.residents.get(&facts.process).and_then(|resident| resident.program.as_deref()) {
             Some(program) => self.history.expect(program, facts),

@@ -1,4 +1,4 @@
-//! What came of moves, and what is learned of it.
+//! Handles the results of migrations, and learns their actual cost.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::{Balancer, Context, mib};
 use crate::agent::moves::one_line;
 
 impl Balancer {
-    /// A process of this node has moved, by load or because a person wanted it.
+    /// Handles the completed migration of a process of this home, whether automatic or requested by a user.
     pub(in crate::agent) fn has_moved(
         &mut self,
         context: &Context<'_>,
@@ -32,22 +32,22 @@ impl Balancer {
             self.meter.forget(&process);
         }
         if by_hand {
-            // Where load has sent it before does not matter any more.
+            // After a manual move, the history of automatic migrations no longer applies.
             self.resident(process).journey = Journey::default();
             return;
         }
-        // It may have left a node that is no member any more.
+        // The source node may no longer be a member.
         let Ok(from) = context.peers.id_of(from) else { return };
         self.resident(process).journey.moved(node_number(from), now);
         if from == context.me.id {
             self.brake.note(now);
-            // Its slot is free, and the next poll may be half a second away.
+            // A migration slot has become free, and the next poll may be half a second away.
             self.seek(context);
         }
     }
 
-    /// A process of this node was to move by load, and did not. What can never move is told once and then left alone; if
-    /// it is just a target that does not take it, others may.
+    /// Handles a failed load-balancing migration of a process of this home. An unmovable process is logged once and
+    /// then not retried for a while. If only the target refused it, other targets remain eligible.
     pub(in crate::agent) fn has_stayed(
         &mut self,
         process: ProcessId,
@@ -68,14 +68,14 @@ impl Balancer {
             resident.journey.failed(now, &tunables);
         }
         let is_told = never && std::mem::replace(&mut resident.refused, true);
-        // Who has ended needs no explanation.
+        // Log nothing for a process that has exited.
         if !is_told && failure.code != ExitCode::NotFound {
-            let text = format!("{} stays: {}", process.pid, one_line(failure));
+            let text = format!("{} was not migrated: {}", process.pid, one_line(failure));
             self.note(Some(process.pid), text);
         }
     }
 
-    /// Takes in what a move has really cost.
+    /// Updates the expected freeze time and bandwidth from a completed migration.
     fn learn(&mut self, report: &MoveReport) {
         let learned = |old: f64, new: f64| old + LEARNED_PART * (new - old);
         let seconds = |micros: u64| Duration::from_micros(micros).as_secs_f64();
@@ -89,17 +89,18 @@ impl Balancer {
     }
 }
 
-/// Weight of the last move in what the next one is expected to cost.
+/// Weight of the latest migration in the moving average of the costs.
 const LEARNED_PART: f64 = 0.2;
 
-/// A longer freeze was an accident. If it counted in full, no move would seem worth it, and nothing better be learned.
+/// Cap on the freeze time that is learned. A longer one is an outlier: counted in full, it would prevent all further
+/// migrations and so never be corrected.
 const FREEZE_MAX_S: f64 = 1.0;
 
-/// The slowest and the fastest transfer that is believed: guests tell how much they have sent.
+/// Range to which the throughput is clamped, because guests report the bytes sent.
 const THROUGHPUT_MIB_S: (f64, f64) = (1.0, 20_000.0);
 
-/// A smaller transfer is over before it is fast.
+/// Minimum transfer size for measuring throughput; a smaller transfer ends before it reaches full speed.
 const TELLING_BYTES: u64 = 64 << 20;
 
-/// Who cannot be moved is not tried again sooner, even if its node is to be emptied.
+/// Time before an unmovable process is tried again, even during an eviction.
 const REFUSED_QUIET: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! How busy this node is, and how much it has.
+//! Measures this node's load and capacity.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,21 +10,21 @@ use super::pressure::Gauge;
 use super::{Balancing, capacity, mib};
 use crate::agent::protocol::NodeSample;
 
-/// This node as it was measured last.
+/// The latest measurement of this node's load and capacity.
 #[derive(Debug)]
 pub(super) struct OwnLoad {
-    /// It takes its time to find out.
+    /// CPU speed, set once the benchmark thread has finished.
     speed: Arc<OnceLock<f64>>,
-    /// Its processors, if it is not to find out.
+    /// Configured number of cores, which overrides detection.
     told_cores: Option<f64>,
-    /// It is one of several nodes of a machine, whose load tells nothing about it.
+    /// Whether the node shares its machine with other nodes, so that machine-wide load figures do not apply to it.
     is_part: bool,
     cores: f64,
-    /// Processors that are asked for by those who are in nobody's care.
+    /// CPU demand of unmanaged processes, in cores.
     background: f64,
-    /// Cores that execute forwarded calls. They are part of `background` where that can be measured.
+    /// Cores spent on executing forwarded calls. They are included in `background` where that can be measured.
     serving: f64,
-    /// What the node's control group allows, and what is in use of that, in bytes.
+    /// Memory limit and usage of the node's cgroup, in bytes.
     memory: Option<(u64, u64)>,
     measured: Option<Duration>,
     gauge: Gauge,
@@ -32,16 +32,16 @@ pub(super) struct OwnLoad {
 }
 
 impl OwnLoad {
-    /// Begins to find out how fast this machine is, unless that is told.
+    /// Creates the state and starts the CPU benchmark, unless the speed is configured.
     pub(super) fn new(options: &Balancing) -> OwnLoad {
         let speed = Arc::new(OnceLock::new());
         match options {
             Balancing { speed: Some(told), .. } => drop(speed.set(*told)),
-            // Who moves nothing is not asked how fast it is.
+            // With balancing disabled, the speed does not matter.
             Balancing { moves: false, .. } => drop(speed.set(1.0)),
             _ => {
                 let speed = Arc::clone(&speed);
-                // It takes its time, and the agent has other things to do.
+                // The benchmark takes a while, so run it off the agent's thread.
                 std::thread::spawn(move || speed.set(capacity::speed()));
             }
         }
@@ -59,12 +59,13 @@ impl OwnLoad {
         }
     }
 
-    /// Whether it is time to measure again.
+    /// Returns whether the next measurement is due.
     pub(super) fn is_due(&self, now: Duration) -> bool {
         self.measured.is_none_or(|last| now.saturating_sub(last) >= MEASURE_EVERY)
     }
 
-    /// Measures. `demand` is what the families here ask for, and `serving` what the calls of those away take, in cores.
+    /// Takes a measurement. `demand` is the demand of the families here and `forwarded_call_cores` the cost of the
+    /// calls of those away, both in cores.
     pub(super) fn measure(&mut self, now: Duration, demand: f64, serving: f64) {
         self.serving = serving;
         if !self.is_part {
@@ -79,7 +80,7 @@ impl OwnLoad {
         self.measured = Some(now);
     }
 
-    /// The load with these families; nothing until everything has been measured once.
+    /// Returns the node's load given its families' `demand`, or `None` until everything has been measured once.
     pub(super) fn load(&self, node: NodeNumber, demand: f64, sample: NodeSample) -> Option<NodeLoad> {
         self.measured?;
         let (total_bytes, used_bytes) =
@@ -93,7 +94,7 @@ impl OwnLoad {
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
-            reason = "a positive number of cores"
+            reason = "the core count is small and positive"
         )]
         let cores = self.cores.ceil() as u32;
         sample.cpus = cores;
@@ -106,21 +107,22 @@ impl OwnLoad {
         self.cores
     }
 
-    /// How fast its processors are; as all others as long as that is not known.
+    /// Returns the CPU speed, or 1 until it has been measured.
     pub(super) fn speed(&self) -> f64 {
         self.speed.get().copied().unwrap_or(1.0)
     }
 
-    /// Signs that memory is short.
+    /// Returns the latest memory pressure indicators.
     pub(super) fn pressure(&self) -> Pressure {
         self.pressure
     }
 }
 
-/// Between two measurements: the next look but one.
+/// Minimum time between two measurements, chosen so that every second poll measures.
 const MEASURE_EVERY: Duration = Duration::from_millis(900);
 
-/// Weight of the last second in what others than the families here ask for: it is counted at one moment of each.
+/// Weight of the latest sample in the moving average of the background demand. Each sample is instantaneous, and so
+/// noisy.
 const BACKGROUND_WEIGHT: f64 = 0.2;
 
 #[cfg(test)]

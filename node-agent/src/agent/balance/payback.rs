@@ -1,4 +1,4 @@
-//! Keeps processes at home that would not repay their migration.
+//! Keeps a process at home if it would not run long enough to repay the cost of its migration.
 
 use policy::balance::payback::{self, Candidate};
 
@@ -6,12 +6,12 @@ use super::talk::Facts;
 use super::{Balancer, Context};
 
 impl Balancer {
-    /// Returns whether a family is worth a migration by load as far as its home's costs go. A guest always is.
+    /// Returns whether migrating a family is worth the CPU time that it costs its home. Always true for a guest family.
     pub(super) fn repays(&self, context: &Context<'_>, facts: &Facts) -> bool {
         if facts.process.home != context.me.id {
             return true;
         }
-        // A shell or `make` that waits for its workers would only slow them down from afar.
+        // A shell or `make` that waits for its workers would only slow them down from another node.
         let Some(appetite) = self.meter.get(&facts.process).filter(|_| facts.demand >= DEMAND_MIN) else {
             return false;
         };
@@ -27,5 +27,5 @@ impl Balancer {
     }
 }
 
-/// Cores that a process must want to leave its home by load.
+/// Minimum CPU demand, in cores, for a process to be migrated away from home for load.
 const DEMAND_MIN: f64 = 0.2;

@@ -1,4 +1,4 @@
-//! Signs that this node's memory is short which the used memory does not show.
+//! Reads the memory pressure indicators that used memory does not show: swap-in rate and PSI stalls.
 
 use std::fs;
 use std::time::Duration;
@@ -7,15 +7,15 @@ use policy::balance::usher::Pressure;
 
 use super::count::PAGES_PER_MIB;
 
-/// Remembers what was read back from swap so far.
+/// Measures memory pressure. Holds the time and the swap-in total of the previous reading.
 #[derive(Debug, Default)]
 pub(super) struct Gauge(Option<(Duration, f64)>);
 
 impl Gauge {
-    /// The signs now. They are those of the whole machine: a node that is only a part of it must not ask.
+    /// Returns the current memory pressure. It is machine-wide, so a node that shares its machine must not use it.
     pub(super) fn look(&mut self, now: Duration) -> Pressure {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
-        // Most kernels count stalls only if they are told to at their start; there is no such file then.
+        // Most kernels enable PSI only with a boot parameter; without it the file is missing.
         self.judge(now, &read("/proc/vmstat"), &read("/proc/pressure/memory"))
     }
 
@@ -45,7 +45,7 @@ mod tests {
             "some avg10=25.50 avg60=1.00 avg300=0.00 total=1\nfull avg10=9.00 avg60=0 avg300=0 total=0\n";
         let mut gauge = Gauge::default();
         let first = gauge.judge(Duration::from_secs(1), "pswpin 2560\npswpout 1\n", "");
-        assert_eq!(first, Pressure::default(), "long ago");
+        assert_eq!(first, Pressure::default(), "swap-ins before the first reading must not count");
         let second = gauge.judge(Duration::from_secs(3), "pswpin 5120\npswpout 1\n", stalls);
         assert_eq!(second, Pressure { swap_in_mib_s: 5.0, stalled_percent: 25.5 });
         assert_eq!(Gauge::default().judge(Duration::ZERO, "", ""), Pressure::default());

@@ -1,4 +1,4 @@
-//! The node where a family is: would one of them fare better elsewhere?
+//! The source's side of load balancing: finds the local families that would run faster on another node.
 
 use std::time::Duration;
 
@@ -15,13 +15,12 @@ use super::talk::{Facts, Wish};
 use super::{Action, Balancer, Context};
 
 impl Balancer {
-    /// Asks home for a better place for the families that would gain most, as many as may leave at a time, and for those
-    /// that have just begun.
+    /// Requests migrations for the families that would gain most and for new programs, while migration slots are free.
     pub(super) fn seek(&mut self, context: &Context<'_>) {
         if !self.takes_part() || self.eviction.is_some() {
             return;
         }
-        // A request that is refused at once frees its slot at once.
+        // A request that is refused immediately also frees its slot immediately, so the loop needs a bound.
         for _ in 0..REQUESTS_MAX {
             let leaving_mib = self.leaving.keys().map(|process| self.mem_mib_of(process));
             if !self.tunables.has_out_slot(self.own_load.cores(), leaving_mib) {
@@ -32,13 +31,13 @@ impl Balancer {
         }
     }
 
-    /// Returns the memory of a family that is here or is just leaving.
+    /// Returns the memory size of a family that is here or is leaving, in MiB.
     fn mem_mib_of(&self, process: &ProcessId) -> f64 {
         let told = || Some(self.residents.get(process)?.told.as_ref()?.mem_mib);
         self.meter.get(process).map(|appetite| appetite.mem_mib).or_else(told).unwrap_or(f64::INFINITY)
     }
 
-    /// Tells the home of a family what would be better for it.
+    /// Sends a rebalance request to the family's home, or handles it directly if that is this node.
     pub(super) fn send_wish(&mut self, context: &Context<'_>, wish: Wish) {
         let now = context.now;
         let process = wish.facts.process;
@@ -49,7 +48,7 @@ impl Balancer {
         self.wanted.push(Action::Wish(Box::new(wish)));
     }
 
-    /// Home has decided about a guest.
+    /// Handles home's decision about a guest family.
     pub(super) fn on_decided(&mut self, process: ProcessId, to: Option<NodeNumber>, now: Duration) {
         let Some(to) = to else { return self.stays(process, now) };
         if let Some(appetite) = self.meter.get(&process) {
@@ -58,14 +57,14 @@ impl Balancer {
         }
     }
 
-    /// A family that was to leave does not, and is not asked about again at once.
+    /// Cancels a family's planned departure, and delays the next request for it.
     pub(super) fn stays(&mut self, process: ProcessId, now: Duration) {
         self.leaving.remove(&process);
         let resident = self.resident(process);
         resident.quiet_until = resident.quiet_until.max(now + QUIET);
     }
 
-    /// The family that would gain most by a move, with the nodes to ask.
+    /// Returns a rebalance request for the family that would gain most from a migration.
     fn wish(&self, context: &Context<'_>) -> Option<Wish> {
         let now = context.now;
         let Balancer { tunables, gossip, brake, .. } = self;
@@ -94,7 +93,7 @@ impl Balancer {
             benefit_min_s,
             tunables,
         };
-        // Who needs memory first gives away, and then looks who would gain.
+        // Relieving memory pressure takes priority over migrations for CPU load.
         let is_short = usher::needed(&here, self.own_load.pressure(), tunables);
         let mut proposals = if is_short { usher::rank(&here, &processes, &around) } else { Vec::new() };
         let repaying = processes.iter().filter(|process| {
@@ -113,20 +112,21 @@ impl Balancer {
         })
     }
 
-    /// The loads of other nodes that a decision looks at, as they are beside this one.
+    /// Returns the loads of the other nodes that a decision considers, adjusted for comparison with this node.
     pub(super) fn window(&self, here: &NodeLoad, now: Duration) -> Vec<NodeLoad> {
         let told = self.gossip.table().freshest(now, self.tunables.window);
         told.iter().filter_map(|entry| self.beside(here, entry, now)).collect()
     }
 
-    /// Returns another node's reported load, plus what was sent there since and what it is being asked to take.
+    /// Returns another node's reported load, plus the load sent there since and the load that it is being asked to
+    /// take.
     fn beside(&self, here: &NodeLoad, entry: &LoadEntry, now: Duration) -> Option<NodeLoad> {
         let load = self.sends.correct(&entry.load().ok()?, entry.age(), now);
         let asked = self.inquiries.values().filter_map(|inquiry| inquiry.facts_if_asking(load.node));
         Some(asked.fold(load, |load, facts| load.with(facts.demand, facts.mem_mib)).beside(here))
     }
 
-    /// This node's load with all that is promised, but without those that are on their way out.
+    /// Returns this node's load including reservations, but excluding the families that are leaving.
     pub(super) fn load_without_leaving(&self, context: &Context<'_>) -> Option<NodeLoad> {
         let now = context.now;
         let Balancer { desk, leaving, meter, .. } = self;
@@ -135,11 +135,12 @@ impl Balancer {
         Some(leaving.fold(all, |load, family| load.with(-family.demand, -family.mem_mib)))
     }
 
-    /// What is known of each family here.
+    /// Returns the usage of every family on this node.
     pub(super) fn facts(&self) -> Vec<Facts> {
         let Balancer { meter, tunables, residents, .. } = self;
         let speed = self.own_load.speed();
-        // On a crowded node nobody grows old. Who has waited for so long is not about to end either.
+        // On an overloaded node processes accumulate little CPU time. One that has waited this long is unlikely to exit
+        // soon either.
         let waited =
             |appetite: &Appetite| (appetite.asked_s / payback::WANTED_PER_AGE).min(tunables.age_min_s);
         meter
@@ -156,7 +157,8 @@ impl Balancer {
             .collect()
     }
 
-    /// Whether this node may ask for another place for a family: nobody else is about to move it.
+    /// Returns whether this node may request a migration for a family: it is not backing off, and no other migration is
+    /// pending.
     pub(super) fn may_wish(&self, context: &Context<'_>, process: &ProcessId, cause: Cause) -> bool {
         let now = context.now;
         let Balancer { residents, leaving, .. } = self;
@@ -178,8 +180,8 @@ impl Balancer {
     }
 }
 
-/// Bounds the work of one search.
+/// Maximum number of rebalance requests in one pass.
 const REQUESTS_MAX: usize = 64;
 
-/// After a refusal, other families are asked for first.
+/// Delay before a refused family is requested again, so that other families get their turn.
 const QUIET: Duration = Duration::from_secs(2);

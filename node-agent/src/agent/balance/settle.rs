@@ -1,4 +1,4 @@
-//! After each look at those who are here: who has come, who has left, and what is to be remembered of them.
+//! Updates the balancer's records after each measurement: arrivals, departures and program profiles.
 
 use std::time::Duration;
 
@@ -10,8 +10,7 @@ use super::target::key;
 use super::{Arrival, Balancer, Context, Resident, history};
 
 impl Balancer {
-    /// Keeps no promise to who has come or does not come any more, and remembers
-    /// nothing of who is gone.
+    /// Releases the reservations of families that have arrived or are overdue, and forgets families that have left.
     pub(super) fn settle(&mut self, context: &Context<'_>) {
         let now = context.now;
         let present: Vec<ProcessId> = self.meter.iter().map(|(process, _)| *process).collect();
@@ -50,14 +49,14 @@ impl Balancer {
             match self.meter.get(&process) {
                 _ if process.home == context.me.id => {}
                 None => self.brake.note(now),
-                // Its home has decided and done nothing. The others have their turn first.
+                // Home accepted the request but never started the migration. Let other families go first.
                 Some(_) => self.stays(process, now),
             }
         }
         self.remember(context);
     }
 
-    /// Takes down what is known of the programs of this home, and keeps that of those that have ended for their next runs.
+    /// Updates the usage records of this home's programs, and adds those that have exited to the profile store.
     fn remember(&mut self, context: &Context<'_>) {
         let (me, care, homing) = (context.me.id, &context.programs.care, &context.programs.nursery.program);
         let present = self.facts();
@@ -70,7 +69,7 @@ impl Balancer {
                     (history::program(facts.process.pid, homing), command.to_owned());
             }
             resident.has_sharers = sharers.contains_key(&facts.process.pid);
-            // The meter starts again at a return, with the age that the guest has reported.
+            // When a family comes home, the meter restarts from the age that the guest reported.
             if context.programs.away.cpu(&facts.process).is_zero() {
                 resident.home_cpu_s = meter.get(&facts.process).map_or(0.0, |appetite| appetite.age_s);
             }
@@ -82,7 +81,7 @@ impl Balancer {
                 || process.home == me && (care.get(process.pid).is_some() || context.is_away(process));
             if let (false, Some(program), Some(last)) = (is_there, &resident.program, &resident.told) {
                 let age_s = resident.home_cpu_s + context.programs.away.cpu(process).as_secs_f64();
-                // Guests of earlier releases report no CPU time, and the run would look short.
+                // Guests of older versions report no CPU time, which would make the run look short.
                 if !resident.journey.has_moved() || age_s > resident.home_cpu_s {
                     history.note(program, &Facts { age_s, ..last.clone() });
                 }
@@ -92,5 +91,5 @@ impl Balancer {
     }
 }
 
-/// Time in which the warden of a family that has set out must be there, and in which one that is to leave begins to move.
+/// Timeout for an incoming family's guest warden to appear, and for an outgoing family to start migrating.
 const SET_OUT_MAX: Duration = Duration::from_secs(10);

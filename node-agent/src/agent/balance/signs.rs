@@ -1,4 +1,4 @@
-//! Signs that an owner of this machine is at work at it: what he types, and what his programs take.
+//! Detects activity of this machine's owners: terminal input, and CPU use by their processes.
 
 use std::collections::HashMap;
 use std::fs;
@@ -8,24 +8,25 @@ use std::time::{Duration, SystemTime};
 use machine::proc::{self, Process, TICKS_PER_S};
 use policy::balance::owner::Signs;
 
-/// Looks for the signs of some users.
+/// Monitors the activity of a set of users.
 #[derive(Debug, Default)]
 pub(super) struct Lookout {
     owners: Vec<u32>,
     looked: Option<Duration>,
-    /// Processor time of each of their processes at the last look, in clock ticks.
+    /// CPU time of each of the owners' processes at the last poll, in clock ticks.
     ticks: HashMap<u32, u64>,
     signs: Signs,
 }
 
 impl Lookout {
-    /// For these users; without any nobody is an owner, and nothing is looked at.
+    /// Creates a monitor for these UIDs. If there are none, nothing is scanned.
     pub(super) fn new(owners: Vec<u32>) -> Lookout {
         Lookout { owners, ..Lookout::default() }
     }
 
-    /// The signs now, or some seconds ago. Processes for which `is_excused`, and those that they have started, do not count:
-    /// their owner wants them to go where there is room. Neither do the kernel's and homing's own.
+    /// Returns the owners' activity, cached for a few seconds. Processes for which `is_excluded` returns true and their
+    /// descendants do not count, because their user wants them to migrate. Neither do kernel threads and homing's own
+    /// processes.
     pub(super) fn look(&mut self, now: Duration, is_excused: impl Fn(u32) -> bool) -> Signs {
         let since = self.looked.map(|looked| now.saturating_sub(looked));
         if self.owners.is_empty() || since.is_some_and(|since| since < LOOK_EVERY) {
@@ -34,7 +35,7 @@ impl Lookout {
         let ticks = ticks(&proc::processes(), &self.owners, is_excused);
         let used = ticks.iter().map(|(pid, ticks)| ticks.saturating_sub(*self.ticks.get(pid).unwrap_or(&0)));
         let used = u32::try_from(used.sum::<u64>()).unwrap_or(u32::MAX);
-        // The first look sees what they have used since they began.
+        // The first poll would count all CPU time since the processes started, so it reports no demand.
         let demand = since.map_or(0.0, |since| f64::from(used) / TICKS_PER_S as f64 / since.as_secs_f64());
         (self.looked, self.ticks) = (Some(now), ticks);
         self.signs = Signs { idle: idle(&self.owners), demand, ..Signs::default() };
@@ -42,7 +43,7 @@ impl Lookout {
     }
 }
 
-/// Processor time so far of what these users run here, in clock ticks, by pid.
+/// Returns the cumulative CPU time of each of the owners' processes, in clock ticks, by PID.
 fn ticks(processes: &[Process], owners: &[u32], is_excused: impl Fn(u32) -> bool) -> HashMap<u32, u64> {
     let parents: HashMap<u32, u32> = processes.iter().map(|one| (one.pid, one.parent)).collect();
     let line = |pid: u32| std::iter::successors(Some(pid), |pid| parents.get(pid).copied()).take(DEPTH_MAX);
@@ -56,7 +57,7 @@ fn ticks(processes: &[Process], owners: &[u32], is_excused: impl Fn(u32) -> bool
     theirs.map(|process| (process.pid, process.cpu_ticks)).collect()
 }
 
-/// How long ago one of these users has typed something at a terminal of this machine.
+/// Returns the time since one of the owners last typed on a terminal of this machine.
 fn idle(owners: &[u32]) -> Option<Duration> {
     let entries =
         ["/dev/pts", "/dev"].into_iter().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
@@ -67,16 +68,16 @@ fn idle(owners: &[u32]) -> Option<Duration> {
     });
     let theirs =
         terminals.filter_map(|entry| entry.metadata().ok()).filter(|file| owners.contains(&file.uid()));
-    // The kernel counts a terminal as read, to some seconds, when somebody has typed.
-    // What seems to lie ahead is of a clock that was put back since.
+    // The kernel updates a terminal's access time on input, with a granularity of a few seconds. Times in the future
+    // are ignored: the clock has been set back since.
     let now = SystemTime::now();
     theirs.filter_map(|file| now.duration_since(file.accessed().ok()?).ok()).min()
 }
 
-/// Generations that are looked through for one that is excused.
+/// Maximum number of ancestors that are checked for an excluded process.
 const DEPTH_MAX: usize = 64;
 
-/// All processes are looked at, which takes a millisecond for each twenty of them.
+/// Interval between polls. Each scans all processes, at about 1 ms per 20 processes.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Brings home a family in which several processes compute at a crowded guest, so that they can leave one by one.
+//! Brings home a family with several CPU-bound processes on an overloaded guest, so that they can migrate separately.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use wardens::control::WardenStatus;
 use super::{Action, Balancer, Context, mib};
 
 impl Balancer {
-    /// Asks for the return of at most one such family.
+    /// Requests the return of at most one family that should be split.
     pub(super) fn split_crowded(&mut self, context: &Context<'_>) {
         let away = context.programs.families.homes().map(|family| &family.status);
         let mut several = away.filter(|status| status.processes.len() > 1);
@@ -52,16 +52,17 @@ impl Balancer {
             && targets.any(|node| CROWDED * crowding(&node, 1.0).max(1.0) <= crowding(&guest, 0.0));
         (is_worth_it && has_memory && self.is_free(context, &process, Cause::Benefit)).then(|| {
             let (demand, cores, at) = (guest.demand(), guest.cores(), &status.at);
-            format!("{computing} of its processes compute at {at}, whose load is {demand:.1} on {cores:.1}; they leave home one by one")
+            format!("{computing} of its processes are busy at {at}, whose load is {demand:.1} on {cores:.1} \
+             cores; from home they can migrate one by one")
         })
     }
 }
 
-/// A process computes if it gets at least this part of a fair share of its guest.
+/// A process counts as CPU-bound if it gets at least this fraction of a fair CPU share on its guest.
 const COMPUTING_SHARE: f64 = 0.3;
 
-/// Load per core, and its ratio to that of a better node, from which a guest counts as crowded.
+/// Minimum load per core, and minimum ratio to that of a better node, for a guest to count as overloaded.
 const CROWDED: f64 = 1.25;
 
-/// A family that is whole again after a split is left alone for this long.
+/// Minimum time between two attempts to split the same family.
 const SPLIT_AGAIN_AFTER: Duration = Duration::from_secs(300);

@@ -1,10 +1,10 @@
-//! What agents say to each other before a process moves by itself.
+//! Messages that agents exchange before an automatic migration.
 //!
 //! ```text
-//!   node of the body              home                        target
-//!        │ Wish: it would fare ────▶│ Room: would you take it? ──▶│ reckons with its own load,
-//!        │ better at one of these   │◀───────── RoomAnswer ───────│ keeps the room for 5 s
-//!        │◀──────── Decided ────────│ its mover does the rest
+//! 1. source ──▶ home:   RebalanceRequest, with the nodes on which the family would run faster
+//! 2. home   ──▶ target: CapacityRequest; the target checks its actual load and reserves capacity for 5 s
+//! 3. target ──▶ home:   CapacityReply
+//! 4. home   ──▶ source: Decided; home's mover performs the migration
 //! ```
 
 use std::time::Duration;
@@ -20,86 +20,87 @@ use policy::gossip::LoadEntry;
 use serde::{Deserialize, Serialize};
 use transport::ProcessId;
 
-/// A family as those have to know it who reckon where it fares best.
+/// Resource usage of a family, as needed to decide where it should run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Facts {
-    /// Its first process.
+    /// The family's first process.
     pub process: ProcessId,
-    /// Processors that it asks for.
+    /// CPU demand, in cores.
     pub demand: f64,
-    /// CPU-seconds that it has used.
+    /// CPU-seconds used so far.
     pub age_s: f64,
-    /// Its memory, in MiB.
+    /// Memory size, in MiB.
     pub mem_mib: f64,
-    /// MiB that it changes in a second, as its last move has shown.
+    /// Rate at which the family dirtied memory during its last migration, in MiB/s.
     pub dirty_mib_s: f64,
     /// Calls that are forwarded home, or would be, per CPU-second.
     pub calls_per_cpu_s: f64,
-    /// Whom it exchanges messages with.
+    /// The processes with which the family exchanges messages.
     pub peers: Vec<Peer>,
 }
 
-/// A family would fare better elsewhere.
+/// A request to a family's home to migrate the family to a better node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Wish {
-    /// The family, and what it asks for.
+    /// The family and its resource usage.
     pub facts: Facts,
-    /// The reason for moving it.
+    /// Reason for the migration.
     pub cause: Cause,
-    /// The node where it is.
+    /// Load of the node on which the family runs.
     pub here: LoadEntry,
-    /// Gain that a move needs now, in seconds. What a new program needs depends on the other targets.
+    /// Minimum benefit currently required, in seconds. For a new program it depends on the other targets instead.
     pub benefit_min_s: f64,
-    /// The nodes to ask, best first, as they are known here, and what the move would bring.
+    /// Candidate targets, best first, with their loads as known to the sender and the estimated benefit.
     pub targets: Vec<(LoadEntry, Estimate)>,
 }
 
-/// Home asks for room for a family.
+/// A request from home to a target to reserve capacity for a family.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Room {
-    /// The family, and what it asks for.
+    /// The family and its resource usage.
     pub facts: Facts,
-    /// Why it is to come.
+    /// Reason for the migration.
     pub cause: Cause,
-    /// The node where it is.
+    /// Load of the node on which the family runs.
     pub here: LoadEntry,
-    /// Gain that a move needs now, in seconds; for a program that has just begun, in seconds for each CPU-second.
+    /// Minimum benefit currently required, in seconds; for a new program, in seconds per CPU-second.
     pub benefit_min_s: f64,
-    /// The nodes that it left, and how long ago.
+    /// The nodes that the family has left, and how long ago.
     pub left: Vec<(NodeNumber, Duration)>,
 }
 
-/// The target's word.
+/// The target's reply to a capacity request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RoomAnswer {
-    /// Its true load, with what it has just promised.
+    /// The target's actual load, including the reservation just made.
     pub load: LoadEntry,
-    /// What the move brings by its own numbers; it keeps the room for a while.
+    /// The target's own estimate if it has reserved capacity, or its reason for refusing.
     pub promise: Result<Estimate, Refusal>,
 }
 
 impl Facts {
-    /// Whether these figures can be true. They come from another node, and what is no number stays none for ever.
+    /// Returns whether all figures are finite and non-negative. They come from another node, and a NaN would poison
+    /// every later average.
     #[must_use]
     pub fn is_possible(&self) -> bool {
         let figures = [self.demand, self.age_s, self.mem_mib, self.dirty_mib_s, self.calls_per_cpu_s];
         figures.iter().all(|figure| figure.is_finite() && *figure >= 0.0)
     }
 
-    /// What holds it where its home and its peers are.
+    /// Returns the family's affinity to its home and its peers.
     #[must_use]
     pub fn ties(&self) -> Ties<'_> {
         let home = node_number(self.process.home);
         Ties { home, calls_per_cpu_s: self.calls_per_cpu_s, peers: &self.peers }
     }
 
-    /// As a program that could start elsewhere.
+    /// Converts the usage to the input of the placement policy.
     #[must_use]
     pub fn program(&self) -> Program<'_> {
         Program { demand: self.demand, mem_mib: self.mem_mib, ties: self.ties() }
     }
 
-    /// As the policy takes it.
+    /// Converts the usage to the input of the migration policy.
     #[must_use]
     pub fn process<'a>(&'a self, number: u64, journey: &'a Journey, movable: bool) -> Process<'a> {
         Process {

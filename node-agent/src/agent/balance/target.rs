@@ -1,4 +1,4 @@
-//! The node where a family would go: does it take it?
+//! The target's side of load balancing: decides whether to accept a family.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::talk::{Room, RoomAnswer};
 use super::{Arrival, Balancer, Context};
 
 impl Balancer {
-    /// Answers the home of a family, which asks for room.
+    /// Handles a capacity request from a family's home.
     pub(in crate::agent) fn on_room_asked(
         &mut self,
         context: &Context<'_>,
@@ -41,17 +41,18 @@ impl Balancer {
         let here = told.beside(&measured);
         let (distance, is_home) = (self.distances(context), facts.process.home == context.me.id);
         let journey = Journey::arrived(left.iter().copied(), now);
-        // Nobody takes more than all processors: a claim alone must not drive away those who are here.
+        // Cap the demand at this node's cores, so that an inflated request cannot drive away the processes that run
+        // here.
         let demand = facts.demand.min(measured.cores().max(1.0));
         let pressure = self.own_load.pressure();
         let Balancer { desk, tunables, arrivals, .. } = self;
-        // Who makes room itself would only send it on.
+        // A node under memory pressure would only pass the family on.
         if cause.is_load() && usher::needed(&measured, pressure, tunables) {
             return Err(Refusal::Memory);
         }
         let claim = Claim { key: key(&facts.process), demand, mem_mib: facts.mem_mib, now };
         let process = facts.process(0, &journey, true);
-        // Whoever asks cannot make it cheaper than this node finds right.
+        // The requester cannot lower the threshold below this node's own minimum.
         let worth_a_move_s = benefit_min_s.max(tunables.benefit_min_s);
         let estimate = match cause {
             Cause::Memory => {
@@ -69,7 +70,7 @@ impl Balancer {
                 tunables,
             )?,
             Cause::Start => {
-                // Reckoned as home does it, whose speed counts for both if they are alike, and whose load is without
+                // Compute as home does: use home's speed for both nodes if they are similar, and home's load without
                 // the program.
                 let (program, there) = (facts.program(), measured.beside(&told));
                 let at_home = placement::cost(&program, &told, &distance, tunables);
@@ -78,13 +79,13 @@ impl Balancer {
                 placement::estimate(at_home, placement::cost(&program, &there, &distance, tunables))
             }
             Cause::Owner | Cause::Drain | Cause::Recall => {
-                // Home takes its own in any case, and whoever has room takes those who must leave.
+                // Home always accepts its own processes, and any node with capacity accepts evicted ones.
                 let taken = desk.admit(&claim, &measured, tunables.memory_hard, tunables, |_| true);
                 taken.or_else(|refusal| if is_home { Ok(()) } else { Err(refusal) })?;
                 migration::estimate(&process, &here, &measured, &distance, worth_a_move_s, tunables)
             }
         };
-        // At this node's speed.
+        // Convert the age to this node's CPU speed.
         let told = Appetite::told(demand, facts.age_s / measured.speed());
         arrivals.insert(
             facts.process,
@@ -93,7 +94,7 @@ impl Balancer {
         Ok(estimate)
     }
 
-    /// A family for which there is a promise sets out; one that a person sends has none.
+    /// Marks the reservation of an incoming family as in transfer. A family moved by a user has no reservation.
     pub(in crate::agent) fn sets_out(&mut self, process: ProcessId, now: Duration) {
         if let Some(arrival) = self.arrivals.get_mut(&process)
             && self.desk.begin(key(&process), now)
@@ -103,7 +104,7 @@ impl Balancer {
     }
 }
 
-/// Under which the desk keeps a promise.
+/// Returns the key of a family's reservation.
 pub(super) fn key(process: &ProcessId) -> Key {
     (node_number(process.home), u64::from(process.pid))
 }

@@ -1,4 +1,4 @@
-//! What this node tells others of its load.
+//! Gossips this node's load to other nodes.
 
 use cluster::membership::node_number;
 use policy::balance::NodeNumber;
@@ -7,7 +7,7 @@ use policy::gossip::{self, LoadEntry};
 use super::{Action, Balancer, Context};
 
 impl Balancer {
-    /// This node's load as others are to see it.
+    /// Returns this node's load entry for gossip, including reservations.
     pub(super) fn entry(&self, context: &Context<'_>) -> Option<LoadEntry> {
         let now = context.now;
         let Balancer { desk, brake, gossip, tunables, .. } = self;
@@ -15,7 +15,7 @@ impl Balancer {
         Some(gossip.signed(LoadEntry { moves_30s: brake.recent(now, tunables), ..load }))
     }
 
-    /// Tells some members what is known here, if it is time to.
+    /// Sends a gossip round if one is due.
     pub(super) fn tell_load(&mut self, context: &Context<'_>) {
         let now = context.now;
         let Some(own) = self.entry(context) else { return };
@@ -27,16 +27,16 @@ impl Balancer {
 
     fn send_gossip(&mut self, actions: Vec<gossip::Action>) {
         for action in actions {
-            // Agents keep a connection to every member anyway.
+            // Ignore connect and disconnect actions: agents keep a connection to every member anyway.
             let gossip::Action::Send { to, message } = action else { continue };
             match message.encode() {
                 Ok(bytes) => self.wanted.push(Action::Send { to, bytes }),
-                Err(error) => tracing::error!("this node's load is not told: {error}"),
+                Err(error) => tracing::error!("cannot encode this node's load gossip: {error}"),
             }
         }
     }
 
-    /// Tells some members of a change that cannot wait.
+    /// Sends an urgent gossip round immediately.
     pub(super) fn tell_at_once(&mut self, context: &Context<'_>) {
         let now = context.now;
         if let Some(own) = self.entry(context) {

@@ -1,4 +1,4 @@
-//! Whether a node can leave the cluster, or be removed from it, without a loss.
+//! Checks whether a node can leave the cluster, or be revoked, without losing anything.
 
 use cluster::State;
 use machine::exit::{ExitCode, Failure};
@@ -9,7 +9,7 @@ use crate::agent::node::Node;
 use crate::agent::peers::Peers;
 use crate::agent::programs::Programs;
 
-/// What is looked at.
+/// The agent state that the checks inspect.
 #[derive(Debug)]
 pub(in crate::agent) struct Leaving<'a> {
     pub(in crate::agent) node: &'a Node,
@@ -20,7 +20,7 @@ pub(in crate::agent) struct Leaving<'a> {
 }
 
 impl Leaving<'_> {
-    /// Looks for what would be lost if this node left the cluster.
+    /// Fails if this node's leaving the cluster would lose programs, tasks or the CA key.
     pub(in crate::agent) fn may_leave(&self) -> Result<(), Failure> {
         self.node.may_speak("cannot leave the cluster")?;
         let guests = self.programs.families.guests().count();
@@ -34,20 +34,20 @@ impl Leaving<'_> {
             .count();
         let (why, next) = if self.peers.members.iter().next().is_none() {
             let next = format!("stop the agent and remove {}", self.node.dirs.state.display());
-            ("it is the only node, and the cluster would be gone".to_owned(), next)
+            ("it is the only node, so the cluster would cease to exist".to_owned(), next)
         } else if guests > 0 {
-            let next = "let them go home first: homing ps".into();
-            (format!("{guests} programs of other nodes compute here"), next)
+            let next = "move them home first; list them with: homing ps".into();
+            (format!("{guests} programs of other nodes run here"), next)
         } else if away > 0 {
-            let next = "bring them home first: homing ps".into();
-            (format!("{away} programs of this node compute elsewhere"), next)
+            let next = "bring them home first; list them with: homing ps".into();
+            (format!("{away} programs of this node run on other nodes"), next)
         } else if tasks > 0 {
             let next = "wait for them, or cancel them: homing jobs".into();
-            (format!("{tasks} tasks of submitted jobs run here, and nobody would hear how they end"), next)
+            (format!("{tasks} tasks of submitted jobs run here, and their results would be lost"), next)
         } else if self.admitter.holds_authority() && !self.has_signer_besides(&self.node.me.name) {
             (ONLY_AUTHORITY.into(), self.copy_authority())
         } else if self.admitter.holds_authority() && self.is_rotating() {
-            (ROTATES.into(), "wait until it is over: homing ca show".into())
+            (ROTATES.into(), "wait until the rotation has finished: homing ca show".into())
         } else {
             return Ok(());
         };
@@ -55,7 +55,7 @@ impl Leaving<'_> {
         Err(Failure::new(ExitCode::Refused, what, why).next(next))
     }
 
-    /// Looks for what would be lost if a node were removed.
+    /// Fails if revoking node `name` would lose programs, tasks or the CA key, unless `force` is set.
     pub(in crate::agent) fn may_revoke(&self, name: &str, now: bool) -> Result<(), Failure> {
         let id = self.peers.members.named(name).map(|member| member.id);
         let peer = id.and_then(|id| self.peers.get(id));
@@ -65,13 +65,13 @@ impl Leaving<'_> {
         if now {
             return Ok(());
         }
-        // One that is lost has taken its authority with it.
+        // An unreachable node's copy of the CA key is already lost, so it does not prevent revocation.
         let signs = peer.is_some_and(|peer| peer.signs && peer.is_connected());
         if signs && !self.admitter.holds_authority() && !self.has_signer_besides(name) {
             return refused(ONLY_AUTHORITY.into(), self.copy_authority());
         }
         if signs && self.is_rotating() {
-            return refused(ROTATES.into(), "wait until it is over: homing ca show".into());
+            return refused(ROTATES.into(), "wait until the rotation has finished: homing ca show".into());
         }
         let reports =
             self.peers.members.iter().filter_map(|member| self.peers.get(member.id)?.report.as_ref());
@@ -88,16 +88,16 @@ impl Leaving<'_> {
             return Ok(());
         }
         let why = format!(
-            "{guests} programs of others compute there, {away} of its own elsewhere, and it runs {tasks} tasks of submitted \
-             jobs: they would end, or nobody would hear of them"
+            "{guests} programs of other nodes run there, {away} of its own run elsewhere, and it runs \
+             {tasks} tasks of submitted jobs: they would be killed or their results lost"
         );
         refused(
             why,
-            format!("homing drain {name}, or if that does not matter: homing node revoke --now {name}"),
+            format!("homing drain {name}, or to accept the loss: homing node revoke --now {name}"),
         )
     }
 
-    /// Whether another server that answers holds the authority, too.
+    /// Returns whether a connected Raft server other than `name` also has the CA key.
     fn has_signer_besides(&self, name: &str) -> bool {
         let others = self.agreed.membership.servers().filter(|(_, node)| node.name != name);
         let mut others = others.filter_map(|(id, _)| self.peers.get(id));
@@ -110,11 +110,11 @@ impl Leaving<'_> {
 
     fn copy_authority(&self) -> String {
         let dir = self.node.dirs.authority();
-        format!("copy its {} to another server, and start that one's agent again", dir.display())
+        format!("copy its {} to another server, and restart that server's agent", dir.display())
     }
 }
 
-const ROTATES: &str = "another authority of the cluster is taking over, whose key may be there alone";
+const ROTATES: &str = "a CA rotation is in progress, and this may be the only node with the new CA key";
 
-const ONLY_AUTHORITY: &str = "it alone holds the cluster's authority: nobody could join any more, and within a year \
-                              no node would know another";
+const ONLY_AUTHORITY: &str = "it is the only node with the cluster's CA key: no node could join any more, and within a year all \
+ node certificates would expire";

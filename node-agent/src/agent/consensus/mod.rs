@@ -1,4 +1,4 @@
-//! This node's part in what the cluster agrees on.
+//! The agent's interface to Raft and the replicated state.
 
 use std::sync::Arc;
 
@@ -17,20 +17,20 @@ mod propose;
 pub(super) use leave::Leaving;
 pub(super) use propose::{drain, failure, leave, raft_status, revoke, role};
 
-/// Tells the agent whenever there is news.
+/// Sends the agent an event whenever the replicated state changes.
 pub(super) async fn watch(mut state: watch::Receiver<Arc<State>>, events: mpsc::Sender<Event>) {
-    // What was agreed before the start is news, too.
+    // Also report the state that was committed before this agent started.
     state.mark_changed();
     while state.changed().await.is_ok() && events.send(Event::Agreed).await.is_ok() {}
 }
 
-/// This node's part in what the cluster agrees on.
+/// This node's participation in consensus.
 #[derive(Debug)]
 pub(super) struct Consensus {
     pub(super) part: Part,
-    /// Why this server says nothing, as far as it was told.
+    /// The Raft failure that was last reported in the event log, if any.
     trouble: Option<String>,
-    /// This node is just telling the cluster where it listens.
+    /// Task that is currently publishing this node's address to the cluster.
     telling: Option<JoinHandle<()>>,
 }
 
@@ -39,12 +39,12 @@ impl Consensus {
         Consensus { part, trouble: None, telling: None }
     }
 
-    /// What is agreed, as far as this node has heard.
+    /// Returns this node's copy of the replicated state.
     pub(super) fn state(&self) -> Arc<State> {
         self.part.handle().state().borrow().clone()
     }
 
-    /// Has the cluster know where this node is reached.
+    /// Publishes this node's address if the replicated state has a different one.
     pub(super) fn tell_address(&mut self, me: &Member, events: &mpsc::Sender<Event>) {
         let state = self.state();
         let own = state.membership.nodes().get(&me.id);
@@ -55,7 +55,7 @@ impl Consensus {
         }
     }
 
-    /// Whether this server, which is called `name`, has fallen silent since this was asked last, or speaks again.
+    /// Returns a notice if this server, named `name`, has dropped out of Raft or rejoined since the last call.
     pub(super) fn news_of_log(&mut self, name: &str) -> Option<Notice> {
         let trouble = self.part.trouble();
         if trouble == self.trouble {
@@ -64,21 +64,21 @@ impl Consensus {
         self.trouble = trouble;
         Some(match &self.trouble {
             Some(reason) => {
-                (EventLevel::Error, format!("{name} has no say in what the cluster agrees on: {reason}"))
+                (EventLevel::Error, format!("{name} has dropped out of Raft consensus: {reason}"))
             }
-            None => (EventLevel::Info, format!("{name} has a say again in what the cluster agrees on")),
+            None => (EventLevel::Info, format!("{name} takes part in Raft consensus again")),
         })
     }
 }
 
-/// Tells the cluster where this node listens, until it knows.
+/// Proposes this node's address, and retries until there is a quorum.
 async fn tell_address(handle: &Handle, me: &Member, events: &mpsc::Sender<Event>) {
     let listen = membership::Command::Listen { id: me.id, addr: me.addr };
     while !events.is_closed() {
         match handle.propose(Command::Membership(listen.clone())).await {
             Ok(_) => return,
             Err(ProposeError::NoQuorum { .. }) => {}
-            Err(error) => return tracing::warn!("the cluster does not take this node's address: {error}"),
+            Err(error) => return tracing::warn!("cannot publish this node's address to the cluster: {error}"),
         }
     }
 }

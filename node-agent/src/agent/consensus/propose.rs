@@ -1,4 +1,4 @@
-//! What clients ask the cluster to agree on.
+//! Client requests that need consensus: revoke, drain, leave and Raft status.
 
 use std::time::{Duration, Instant};
 
@@ -13,18 +13,19 @@ use crate::api::{RaftReport, Response};
 use crate::members::Member;
 use machine::proc::unix_ms;
 
-/// What `homing raft status` tells.
+/// Returns the report for `homing raft status`.
 pub(in crate::agent) async fn raft_status(part: &cluster::Part) -> Result<Response, Failure> {
-    let what = "cannot tell how the servers agree";
+    let what = "cannot get the Raft status";
     let status = part.status().await.map_err(|error| failure(what, &error))?;
     let state = part.handle().state().borrow().clone();
     let names = state.membership.servers().map(|(id, node)| (log_number(id), node.name.clone())).collect();
     Ok(Response::Raft(Box::new(RaftReport { status, applied: state.applied(), servers: names })))
 }
 
-/// Removes a node for good.
+/// Permanently removes a node from the cluster.
 ///
-/// The cluster may have forgotten one that the others know, after its only server was restored from an older copy.
+/// `known_id` is used if the name is not in the replicated state, which can happen after the only server was restored
+/// from an older backup.
 pub(in crate::agent) async fn revoke(
     part: &Part,
     name: &str,
@@ -36,14 +37,14 @@ pub(in crate::agent) async fn revoke(
         retire(handle, id, &what).await?;
     }
     if !part.sees_out(id, HAND_OVER_MAX).await {
-        let why = "it is no server any more, but no other one has taken its place yet";
+        let why = "it has retired as a server, but no other server has replaced it yet";
         return Err(Failure::new(ExitCode::NoAgent, what, why)
-            .next("see who answers, and ask again: homing raft status"));
+            .next("check which servers are reachable, then retry: homing raft status"));
     }
     remove(handle, id, &what).await
 }
 
-/// Has a node emptied, or used again.
+/// Starts or ends the drain of a node.
 pub(in crate::agent) async fn drain(handle: &Handle, name: &str, drains: bool) -> Result<Response, Failure> {
     let what = format!("cannot {} {name}", if drains { "drain" } else { "undrain" });
     let node = named(handle, name, &what)?;
@@ -56,7 +57,7 @@ pub(in crate::agent) async fn drain(handle: &Handle, name: &str, drains: bool) -
     Ok(Response::Agreed)
 }
 
-/// The node of this name.
+/// Looks up a node's ID by name.
 fn named(handle: &Handle, name: &str, what: &str) -> Result<NodeId, Failure> {
     let state = handle.state().borrow().clone();
     let found = state.membership.named(name).map(|(id, _)| id);
@@ -66,23 +67,24 @@ fn named(handle: &Handle, name: &str, what: &str) -> Result<NodeId, Failure> {
     })
 }
 
-/// Takes this node out of the cluster. If it is a server, another one goes on from where it was.
+/// Removes this node from the cluster. A server first hands over to another server.
 pub(in crate::agent) async fn leave(part: &Part, me: &Member) -> Result<Response, Failure> {
     let what = "cannot leave the cluster";
     if !matches!(part.status().await, Ok(Some(_))) {
         return remove(part.handle(), me.id, what).await;
     }
-    // It may have retired before, and its agent have been restarted then: the others do not listen to it any more.
+    // The node may have retired before its agent was restarted; the other servers then ignore its Raft messages.
     let role = part.handle().state().borrow().membership.nodes().get(&me.id).map(|node| node.role);
     if role != Some(Role::Node) {
         if timeout(HAND_OVER_MAX, has_heir(part, me)).await.is_err() {
-            let why = "it leads, and no other server that answers knows all that was agreed";
+            let why = "it is the Raft leader, and no other reachable server has the complete log";
             return Err(Failure::new(ExitCode::Refused, what, why).next("homing raft status"));
         }
         retire(part.handle(), me.id, what).await?;
     }
     let command = Command::Membership(membership::Command::Remove { id: me.id });
-    // However old what this node knows is, and however often it asks: it is removed once.
+    // With the maximum base index, the proposal is never too old, however stale this node's state is. Retries are
+    // deduplicated.
     let request = Request::new(u64::MAX);
     let deadline = Instant::now() + HAND_OVER_MAX;
     loop {
@@ -94,7 +96,8 @@ pub(in crate::agent) async fn leave(part: &Part, me: &Member) -> Result<Response
     }
 }
 
-/// Waits until the others can go on without this server: if it leads, another one must have heard what was agreed just now.
+/// Waits until the cluster can continue without this server: if it is the leader, another server must have replicated a
+/// new commit.
 async fn has_heir(part: &Part, me: &Member) {
     loop {
         let listen = membership::Command::Listen { id: me.id, addr: me.addr };
@@ -104,7 +107,7 @@ async fn has_heir(part: &Part, me: &Member) {
         sleep(HEIR_LOOK).await;
         let Ok(Some(status)) = part.status().await else { return };
         let knows = |id| status.matched.get(&log_number(id)).is_some_and(|index| *index >= state.applied());
-        // Who is the only server hears that when it asks to go.
+        // If this is the only server, the removal itself is rejected later.
         if is_agreed
             && (status.leader != status.id || others().next().is_none() || others().any(|(id, _)| knows(id)))
         {
@@ -124,7 +127,7 @@ async fn remove(handle: &Handle, id: NodeId, what: &str) -> Result<Response, Fai
     Ok(Response::Revoked)
 }
 
-/// Says why something was not agreed on.
+/// Converts the error of a failed proposal into a user-facing failure with a hint.
 pub(in crate::agent) fn failure(what: &str, error: &ProposeError) -> Failure {
     use membership::Refused as Why;
     let (code, next) = match error {
@@ -133,24 +136,24 @@ pub(in crate::agent) fn failure(what: &str, error: &ProposeError) -> Failure {
         }
         ProposeError::Refused(Refused::Membership(Why::UnknownNode)) => (ExitCode::NotFound, "homing nodes"),
         ProposeError::Refused(Refused::NotAllowed) => {
-            (ExitCode::NotAllowed, "do it at a server: homing raft status")
+            (ExitCode::NotAllowed, "run this on a server; list them with: homing raft status")
         }
         ProposeError::Refused(_) | ProposeError::TooLarge => (ExitCode::Failed, ""),
         ProposeError::NoQuorum { .. } | ProposeError::Stopped(_) => {
-            (ExitCode::NoAgent, "see which servers are lost: homing nodes, homing raft status")
+            (ExitCode::NoAgent, "check which servers are unreachable: homing nodes, homing raft status")
         }
     };
     let failure = Failure::from_error(code, what, error);
     if next.is_empty() { failure } else { failure.next(next) }
 }
 
-/// For another server to catch up, and for the voters to change.
+/// Timeout for another server to catch up, and for the voter configuration to change.
 const HAND_OVER_MAX: Duration = Duration::from_secs(15);
 
-/// For what was agreed to reach another server.
+/// Time allowed for a commit to reach another server before checking its progress.
 const HEIR_LOOK: Duration = Duration::from_millis(100);
 
-/// What a token makes of its user.
+/// Returns the role that a join token grants.
 pub(in crate::agent) fn role(server: bool) -> Role {
     if server { Role::Server } else { Role::Node }
 }

@@ -1,5 +1,5 @@
-//! Letting new nodes in: the node that holds the cluster's authority checks tokens and signs certificates, and the
-//! cluster agrees on each newcomer first.
+//! Admits new nodes. The node that holds the cluster's CA checks join tokens and signs certificates, and commits each
+//! new member before it hands out the certificate.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -23,7 +23,7 @@ use crate::agent::credentials::welcome::Welcome;
 use crate::api::{Response, TokenInfo};
 use crate::members::Member;
 
-/// Decides who may join.
+/// Issues join tokens and certificates, and decides which nodes may join.
 #[derive(Clone, Debug)]
 pub(in crate::agent) struct Admitter {
     signer: Option<Arc<Signer>>,
@@ -33,7 +33,7 @@ pub(in crate::agent) struct Admitter {
 }
 
 impl Admitter {
-    /// Reads the authority, if this node holds it.
+    /// Creates the admitter, loading the CA key if this node has it.
     pub(in crate::agent) fn load(
         dirs: &Dirs,
         cluster: &str,
@@ -48,7 +48,7 @@ impl Admitter {
         ttl: Duration,
         server: bool,
     ) -> Result<Response, Failure> {
-        let what = "cannot make a token";
+        let what = "cannot create a token";
         let authority = self.authority(what)?;
         self.check_shown(what)?;
         let now = SystemTime::now();
@@ -97,9 +97,9 @@ impl Admitter {
 
     fn signer(&self, what: &str) -> Result<&Signer, Failure> {
         self.signer.as_deref().ok_or_else(|| {
-            let why = "this node does not hold the cluster's authority";
+            let why = "this node does not have the cluster's CA key";
             Failure::new(ExitCode::NotAllowed, what, why)
-                .next("do it at the node where `homing init` was run")
+                .next("run this on the node where `homing init` was run")
         })
     }
 
@@ -111,23 +111,24 @@ impl Admitter {
         signer.authority(self.state().membership.rotation())
     }
 
-    /// A token names the authority that its user is to meet here.
+    /// Fails during a CA rotation until this node has its new certificate, because a token pins the CA that the joining
+    /// node must see here.
     fn check_shown(&self, what: &str) -> Result<(), Failure> {
         match self.state().membership.rotation() {
             Some(rotation) if rotation.step == Step::Show && !rotation.has_followed(self.me.id) => {
-                let why = "this node has no certificate of the new authority yet";
-                Err(Failure::new(ExitCode::Refused, what, why).next("try again in some seconds"))
+                let why = "this node does not have a certificate from the new CA yet";
+                Err(Failure::new(ExitCode::Refused, what, why).next("try again in a few seconds"))
             }
             _ => Ok(()),
         }
     }
 
-    /// Has another authority take over, which this node makes and holds.
+    /// Starts a CA rotation to a new CA, which this node creates and holds.
     ///
     /// # Errors
-    /// If this node does not hold the present one, one is taking over already, or nobody can agree on it.
+    /// Fails if this node does not hold the current CA, a rotation is already in progress, or there is no quorum.
     pub(in crate::agent) async fn rotate(&self) -> Result<Response, Failure> {
-        let what = "cannot replace the cluster's authority";
+        let what = "cannot rotate the cluster's CA";
         self.authority(what)?;
         let next = self.signer(what)?.successor(&self.cluster);
         let next = next.map_err(|error| Failure::from_error(ExitCode::Failed, what, &error))?;
@@ -137,16 +138,16 @@ impl Admitter {
         Ok(Response::Agreed)
     }
 
-    /// Forgets an authority that has been replaced, if this node holds it.
+    /// Deletes the key of a CA that has been replaced, if this node has it.
     pub(in crate::agent) fn forget_replaced(&self, rotation: &Rotation) -> Result<(), IdentityError> {
         self.signer.as_ref().map_or(Ok(()), |signer| signer.settle(rotation))
     }
 
-    /// Signs first and agrees then: a certificate that is not given out is worth nothing, and one that is given out
-    /// is that of a member.
+    /// Handles a join request. Signs first and commits the member afterwards: an undelivered certificate is harmless,
+    /// and a delivered one then always belongs to a member.
     async fn decide(&self, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
         let Some(signer) = &self.signer else {
-            return Err(JoinRefusal::Signing("this node does not hold the authority".into()));
+            return Err(JoinRefusal::Signing("this node does not have the cluster's CA key".into()));
         };
         if request.token.is_of_member() {
             return self.decide_again(signer, request);
@@ -166,12 +167,13 @@ impl Admitter {
         self.propose(membership::Command::Admit { token, id, name }).await.map_err(refusal)?;
         let server = self.state().membership.nodes().get(&id).is_some_and(|node| node.role == Role::Server);
         let peers = self.welcome(server).lines();
-        // Another authority may have taken over before it was agreed. From now on this node is waited for.
+        // Sign again: the CA may have been rotated before the commit. Any later rotation step waits for the new node.
         let authorities_pem = signer.trusted_pem(self.state().membership.rotation());
         Ok(JoinGrant { certificate_pem: sign()?, authorities_pem, peers })
     }
 
-    /// Another certificate for a member whose own has ended: it can show nothing but its key.
+    /// Issues a new certificate to a member whose certificate has expired, and which can authenticate only with its
+    /// key.
     fn decide_again(&self, signer: &Signer, request: &JoinRequest) -> Result<JoinGrant, JoinRefusal> {
         let authority = self.signing(signer).map_err(JoinRefusal::Signing)?;
         let signing = |error: &dyn std::error::Error| JoinRefusal::Signing(chain(error));
@@ -183,18 +185,18 @@ impl Admitter {
         Ok(JoinGrant { certificate_pem, authorities_pem, peers: Vec::new() })
     }
 
-    /// Whether this node signs certificates.
+    /// Returns whether this node has the key of the current CA.
     pub(in crate::agent) fn holds_authority(&self) -> bool {
         let state = self.state();
         self.signer.as_ref().is_some_and(|signer| signer.authority(state.membership.rotation()).is_ok())
     }
 
-    /// Another certificate for a member that has shown its present one: the same key, and the name that is agreed.
+    /// Issues a new certificate to an authenticated member, for the same key and the name in the replicated state.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Fails if this node does not have the CA key, `id` is not a member, or the request is for another key.
     pub(in crate::agent) fn renew(&self, id: NodeId, request_der: &[u8]) -> Result<String, String> {
-        let signer = self.signer.as_ref().ok_or("the node with the cluster's authority is not connected")?;
+        let signer = self.signer.as_ref().ok_or("the node with the cluster's CA key is not connected")?;
         let state = self.state();
         let node = state.membership.nodes().get(&id).ok_or("it does not belong to the cluster")?;
         let authority = signer.authority(state.membership.rotation())?;
@@ -206,7 +208,7 @@ impl Admitter {
         }
     }
 
-    /// Whom a joiner can dial.
+    /// Returns the cluster information for a joining node, including the members that it can dial.
     fn welcome(&self, server: bool) -> Welcome {
         let state = self.state();
         let others = state.membership.nodes().iter().filter(|(id, _)| **id != self.me.id);
@@ -237,7 +239,7 @@ fn refusal(error: ProposeError) -> JoinRefusal {
     }
 }
 
-/// Answers joiners, each in a task of its own, if this node holds the authority.
+/// Serves join requests, each in its own task, if this node has a CA key.
 pub(in crate::agent) async fn serve(
     endpoint: Arc<AgentEndpoint>,
     admitter: Admitter,
@@ -264,9 +266,9 @@ pub(in crate::agent) async fn serve(
                 Err(error) => Some(chain(&error)),
                 Ok(JoinReply::Granted(_)) => None,
             };
-            // A joiner that has its certificate is in, however the exchange ended.
+            // A node that was granted a certificate is a member, even if the exchange failed afterwards.
             let result = reason.filter(|_| !granted).map_or(Ok(()), Err);
-            // Without an agent there is nobody to tell.
+            // Sending fails only if the agent is shutting down.
             let _ = events.send(Event::JoinerAnswered { name, renews, from, result }).await;
         });
     }
@@ -276,7 +278,7 @@ fn unix_s(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-/// The digits of a token's id.
+/// Formats a token ID in hexadecimal.
 fn hex(id: [u8; 4]) -> String {
     id.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,4 +1,4 @@
-//! The keys of the cluster's authority, at the one node that holds it: the present one, and those that may take over.
+//! The cluster's CA keys, on the node that holds them: the current CA and any possible successors.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,12 +9,12 @@ use cluster::membership::{Rotation, Step};
 use machine::config::Dirs;
 use transport::identity::{Authority, IdentityError};
 
-/// What signs certificates. Which authority does is for the agreed [`Rotation`] to say.
+/// The CA keys with which this node signs certificates. The replicated [`Rotation`] determines which one is current.
 #[derive(Debug)]
 pub(in crate::agent) struct Signer {
-    /// The first authority is here, each later one in a directory of its own below.
+    /// Directory of the cluster's first CA. Each later CA is in a subdirectory.
     dir: PathBuf,
-    /// The first one first, if it is still there.
+    /// The loaded CAs, starting with the cluster's first one if it still exists.
     held: Mutex<Vec<Held>>,
 }
 
@@ -25,7 +25,7 @@ struct Held {
 }
 
 impl Signer {
-    /// Reads the keys, if this node has them.
+    /// Loads the CA keys. Returns `None` if this node has no CA directory.
     pub(in crate::agent) fn load(dirs: &Dirs) -> Result<Option<Signer>, IdentityError> {
         let dir = dirs.authority();
         if !dir.exists() {
@@ -37,16 +37,16 @@ impl Signer {
         for dir in [dir.clone()].into_iter().chain(below) {
             match Authority::load(&dir) {
                 Ok(authority) => held.push(Held { dir, authority: Arc::new(authority) }),
-                // It was not written whole, and so nobody has heard of it; or it was just being removed.
+                // The CA was only partly written, and so was never announced, or it was being deleted.
                 Err(IdentityError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
         }
-        // There may be none: it was a copy, and another authority has taken over meanwhile. The node serves all the same.
+        // The list may be empty if this node had a copy of a CA that has since been replaced. The node still works.
         Ok(Some(Signer { dir, held: Mutex::new(held) }))
     }
 
-    /// The authority that signs now: a new one from the moment on when every node trusts it.
+    /// Returns the CA that currently signs. A new CA takes over once every node trusts it.
     pub(in crate::agent) fn authority(&self, rotation: Option<&Rotation>) -> Result<Arc<Authority>, String> {
         let pem = match rotation {
             Some(rotation) if rotation.step > Step::Trust => Some(&rotation.authority_pem),
@@ -57,10 +57,10 @@ impl Signer {
         let found = held.iter().find(|held| self.is_it(held, pem));
         found
             .map(|held| Arc::clone(&held.authority))
-            .ok_or_else(|| format!("the key of the cluster's authority is not in {}", self.dir.display()))
+            .ok_or_else(|| format!("the cluster's CA key is not in {}", self.dir.display()))
     }
 
-    /// The certificates that a new node needs to know the others, PEM.
+    /// Returns the CA certificates that a new node must trust, in PEM format.
     pub(in crate::agent) fn trusted_pem(&self, rotation: Option<&Rotation>) -> String {
         let held = self.held();
         let first = held.iter().find(|held| self.is_it(held, None));
@@ -68,7 +68,7 @@ impl Signer {
         rotation.map_or_else(|| first.clone(), |rotation| rotation.trusted_pem(&first))
     }
 
-    /// Makes one that is to take over. Earlier ones stay: the cluster may yet hear of them.
+    /// Creates and saves a successor CA. Earlier candidates are kept, because their proposals may still be committed.
     pub(in crate::agent) fn successor(&self, cluster: &str) -> Result<Arc<Authority>, IdentityError> {
         let authority = Arc::new(Authority::create(cluster, SystemTime::now())?);
         let dir = self.dir.join(authority.pin().to_string());
@@ -77,7 +77,8 @@ impl Signer {
         Ok(authority)
     }
 
-    /// Removes the key of an authority that has been replaced. Repeated, it finishes what a crash or a full disk has left.
+    /// Deletes the key of a CA that has been replaced. Calling it again finishes a deletion interrupted by a crash or a
+    /// full disk.
     pub(in crate::agent) fn settle(&self, rotation: &Rotation) -> Result<(), IdentityError> {
         let mut held = self.held();
         let replaced = held.iter().position(|held| self.is_it(held, rotation.former_pem.as_ref()));
@@ -88,7 +89,8 @@ impl Signer {
         Ok(())
     }
 
-    /// Whether it is the one with this certificate, or the cluster's first one, which no rotation names.
+    /// Returns whether `stored` is the CA with certificate `pem` or, for `None`, the cluster's first CA, which no
+    /// rotation names.
     fn is_it(&self, held: &Held, pem: Option<&String>) -> bool {
         pem.map_or(held.dir == self.dir, |pem| held.authority.certificate_pem() == pem)
     }
@@ -104,7 +106,8 @@ mod tests {
     use cluster::membership::{Command, Node, Role};
     use cluster::{self, Proposal, Request, State};
 
-    /// What a cluster of one node has agreed on when it was told of these authorities, and has followed so many steps.
+    /// Returns the rotation state of a one-node cluster after rotating to these CAs, with `steps` steps of the last
+    /// rotation done.
     fn rotation(authorities: &[&Authority], steps: usize) -> Rotation {
         let (id, node) =
             (transport::NodeId([1; 32]), Node { name: "a".into(), addr: None, role: Role::Server });
@@ -132,7 +135,7 @@ mod tests {
         first.save(&dirs.authority()).unwrap();
         fs::create_dir(dirs.authority().join("torn")).unwrap();
         let load = || Signer::load(&dirs).unwrap().unwrap();
-        // Nobody has heard of this one. Its key may have been stolen since.
+        // This CA was never announced. Its key may have been stolen since.
         load().successor("lab").unwrap();
         let second = load().successor("lab").unwrap();
         let third = load().successor("lab").unwrap();
@@ -141,13 +144,13 @@ mod tests {
         };
         assert_eq!((load().authority(None).unwrap().pin(), signs(&[&second], 0)), (first.pin(), first.pin()));
         assert_eq!((signs(&[&second], 1), signs(&[&second], 2)), (second.pin(), second.pin()));
-        // The next rotation may begin before this node has seen the last one end.
+        // The next rotation may start before this node has seen the previous one finish.
         assert_eq!((signs(&[&second, &third], 0), signs(&[&second, &third], 1)), (second.pin(), third.pin()));
 
         load().settle(&rotation(&[&second], 1)).unwrap();
         let known = |steps| load().trusted_pem(Some(&rotation(&[&second], steps))).matches("BEGIN").count();
         assert_eq!((known(0), known(1), known(2)), (2, 2, 1));
-        assert_eq!(load().held().len(), 4, "all are there still");
+        assert_eq!(load().held().len(), 4, "no CA key may be deleted before the rotation has finished");
         load().settle(&rotation(&[&second], 2)).unwrap();
         assert_eq!(signs(&[&second], 2), second.pin());
         assert!(load().authority(None).unwrap_err().contains("is not in"));

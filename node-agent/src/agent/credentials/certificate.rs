@@ -1,5 +1,5 @@
-//! The node's certificate: it holds for 360 days, and in the last 120 of them a new one is asked for. A node that was off for
-//! all of them still has its key, and the cluster still knows that.
+//! Renewal of the node's certificate, which is valid for 360 days and is renewed during the last 120. A node that was
+//! off for that whole period can still renew by proving its key, which the cluster knows.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
@@ -19,23 +19,23 @@ use crate::agent::log::Notice;
 use crate::agent::peers::{self, Peers};
 use crate::agent::protocol::{PeerRequest, PeerResponse};
 
-/// What the node shows to others, and what it does for it to last.
+/// The node's current certificate and the state of its renewal.
 #[derive(Debug)]
 pub(in crate::agent) struct Certificate {
     pub(in crate::agent) identity: NodeIdentity,
-    /// When a new one was asked for.
+    /// When a new certificate was last requested.
     asked: Option<Instant>,
-    /// How often that was done with the key alone.
+    /// Number of renewal requests made with the key alone, after the certificate expired.
     asked_with_key: u32,
-    /// The last step of a rotation that the cluster was told to be taken here, and when.
+    /// The last CA rotation step that this node confirmed to the cluster, and when.
     pub(in crate::agent) told: Option<(Step, Instant)>,
-    /// When somebody was last told that there is no new one.
+    /// When users were last warned that renewal is failing.
     warned: Option<Instant>,
-    /// When the endpoint would not take what it was to show.
+    /// When the endpoint last rejected a new identity.
     pub(in crate::agent) refused: Option<Instant>,
-    /// When it could not be written down, if it is not by now.
+    /// When saving the certificate last failed, if it is still unsaved.
     unsaved: Option<Instant>,
-    /// To be shown from now on.
+    /// New identity that has yet to be installed in the endpoint.
     pub(in crate::agent) fresh: Option<NodeIdentity>,
 }
 
@@ -54,11 +54,11 @@ impl Certificate {
     }
 }
 
-/// What was signed for this node.
+/// A certificate issued to this node.
 #[derive(Debug)]
 pub(in crate::agent) struct Signed {
     certificate_pem: String,
-    /// By whom the nodes know each other, where that may have changed since this node was heard last.
+    /// The trusted CA certificates, if they may have changed while this node was out of contact.
     authorities_pem: Option<String>,
 }
 
@@ -69,7 +69,7 @@ impl From<String> for Signed {
 }
 
 impl Credentials {
-    /// Asks for a new certificate if it is time to.
+    /// Requests a new certificate if renewal is due, and retries a failed save.
     pub(in crate::agent) fn look_after(&mut self, peers: &Peers, agreed: &State) {
         let now = SystemTime::now();
         if now >= self.certificate.identity.ends() && !self.admitter.holds_authority() {
@@ -82,16 +82,16 @@ impl Credentials {
         }
     }
 
-    /// Writes down what is shown: an agent that is started with the former certificate may find that it has ended.
+    /// Saves the current certificate. Otherwise a restarted agent would load the previous one, which may have expired.
     fn keep_certificate(&mut self) {
         let saved = self.certificate.identity.save(&self.dir);
         self.certificate.unsaved = saved.is_err().then(Instant::now);
         if let Err(error) = saved {
-            tracing::error!("the new certificate is not kept yet: {}", chain(&error));
+            tracing::error!("cannot save the new certificate, will retry: {}", chain(&error));
         }
     }
 
-    /// Asks whoever signs certificates for a new one, unless it was asked just now.
+    /// Requests a new certificate from the CA node, unless the last request was less than `retry_interval` ago.
     pub(super) fn ask_for_certificate(&mut self, again_after: Duration, peers: &Peers, agreed: &State) {
         if self.certificate.asked.is_some_and(|asked| asked.elapsed() < again_after) {
             return;
@@ -108,7 +108,7 @@ impl Credentials {
         self.certificate.asked = Some(Instant::now());
         let request_der = match self.certificate.identity.request() {
             Ok(request_der) => request_der,
-            Err(error) => return tracing::error!("no new certificate can be asked for: {}", chain(&error)),
+            Err(error) => return tracing::error!("cannot create a certificate signing request: {}", chain(&error)),
         };
         let own = self.admitter.renew(self.me, &request_der);
         let events = self.events.clone();
@@ -117,13 +117,13 @@ impl Credentials {
                 Ok(certificate_pem) => Ok(certificate_pem),
                 Err(_) => ask(connections, request_der).await,
             };
-            // Without an agent there is nobody to tell.
+            // Sending fails only if the agent is shutting down.
             let _ = events.send(Event::Certified(answer.map(Signed::from))).await;
         });
     }
 
-    /// Asks one member after the other as joiners do: nobody talks to a node whose certificate has ended, but whoever signs
-    /// knows its key.
+    /// Requests a new certificate from each member in turn, using the join protocol. No peer accepts an expired
+    /// certificate, but the CA node recognizes this node's key.
     fn ask_with_key(&mut self, peers: &Peers) {
         let pause = ASK_WITH_KEY_AGAIN * 2u32.pow(self.certificate.asked_with_key.min(4));
         if self.certificate.asked.is_some_and(|asked| asked.elapsed() < pause) {
@@ -141,7 +141,7 @@ impl Credentials {
                     Ok(JoinGrant { certificate_pem, authorities_pem, .. }) => {
                         Ok(Signed { certificate_pem, authorities_pem: Some(authorities_pem) })
                     }
-                    // A member that has an opinion matters more than those that cannot be reached.
+                    // Report an explicit refusal in preference to errors from unreachable members.
                     Err(error @ JoinError::Refused(_)) => Err(chain(&error)),
                     Err(error) => answer
                         .map_err(|former| if former.contains("refuses") { former } else { chain(&error) }),
@@ -150,12 +150,12 @@ impl Credentials {
                     break;
                 }
             }
-            // Without an agent there is nobody to tell.
+            // Sending fails only if the agent is shutting down.
             let _ = events.send(Event::Certified(answer)).await;
         });
     }
 
-    /// Takes in what was signed, or why nothing was.
+    /// Handles the result of a certificate request.
     pub(in crate::agent) fn on_certified(&mut self, answer: Result<Signed, String>) -> Option<Notice> {
         let renewed = answer.and_then(|Signed { certificate_pem, authorities_pem }| {
             let identity = &self.certificate.identity;
@@ -170,7 +170,8 @@ impl Credentials {
             Err(reason) if SystemTime::now() >= self.certificate.identity.renew_from() => {
                 self.warn_of_end(&reason)
             }
-            // It is asked for because another authority takes over, which waits.
+            // The request was for a CA rotation, which waits for this node; the current certificate is not about to
+            // expire.
             Err(reason) => {
                 tracing::info!("no new certificate yet: {reason}");
                 None
@@ -178,7 +179,7 @@ impl Credentials {
         }
     }
 
-    /// Shows a new certificate, once it is there, and keeps it.
+    /// Installs a pending new identity in the endpoint, and saves it.
     pub(in crate::agent) fn show(&mut self, endpoint: &AgentEndpoint) -> Option<Notice> {
         let identity = self.certificate.fresh.take()?;
         if let Err(error) = endpoint.renew(&identity) {
@@ -189,10 +190,10 @@ impl Credentials {
         self.keep_certificate();
         let (identity, name) = (&self.certificate.identity, self.name.clone());
         if identity.ends() != former.ends() {
-            let text = format!("{name} has a new certificate for {} days", self.days_left());
+            let text = format!("{name} has a new certificate, valid for {} days", self.days_left());
             Some((EventLevel::Info, text))
         } else if identity.authorities().len() < former.authorities().len() {
-            let text = format!("{name} takes certificates of the new authority only");
+            let text = format!("{name} now accepts only certificates from the new CA");
             Some((EventLevel::Info, text))
         } else {
             None
@@ -206,8 +207,8 @@ impl Credentials {
         self.certificate.warned = Some(Instant::now());
         let name = self.name.clone();
         let text = format!(
-            "{name} gets no new certificate: {reason}; the present one ends in {} days, and the others talk to it no \
-             longer then",
+            "{name} cannot renew its certificate: {reason}; the current one expires in {} days, after \
+             which other nodes will reject it",
             self.days_left()
         );
         Some((EventLevel::Warning, text))
@@ -219,27 +220,28 @@ impl Credentials {
     }
 }
 
-/// Asks one server after the other for a signature: the one that holds the cluster's authority gives it.
+/// Sends a signing request to each server in turn, until the one with the CA key signs it.
 async fn ask(servers: Vec<Connection>, request_der: Vec<u8>) -> Result<String, String> {
     let mut reason = "no server is connected".to_owned();
     for server in servers {
         match peers::ask(&server, &PeerRequest::Certify { request_der: request_der.clone() }).await {
             Ok(PeerResponse::Certified(Ok(certificate_pem))) => return Ok(certificate_pem),
             Ok(PeerResponse::Certified(Err(refused))) => reason = refused,
-            Ok(_) => reason = "a server answered something else than was asked".into(),
+            Ok(_) => reason = "a server sent an unexpected reply".into(),
             Err(refusal) => reason = refusal.to_string(),
         }
     }
     Err(reason)
 }
 
-/// An agent that has just been started is given this time to find a server.
+/// Time that a newly started agent gets to connect to a server before a renewal attempt counts as failed.
 const CONNECTED_AFTER: Duration = Duration::from_secs(60);
 
-/// Between two attempts. There are months for them.
+/// Interval between renewal attempts. There are months before the certificate expires.
 const ASK_AGAIN: Duration = Duration::from_secs(600);
 
-/// The same for one whose certificate has ended, at first: whoever signs may just be coming back, too.
+/// Initial retry interval after the certificate has expired. It is short, because the CA node may just be restarting
+/// too.
 const ASK_WITH_KEY_AGAIN: Duration = Duration::from_secs(5);
 
 const DAY_S: u64 = 24 * 3600;

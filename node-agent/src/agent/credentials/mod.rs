@@ -1,4 +1,4 @@
-//! By what the nodes know each other: certificates, and the authority that signs them.
+//! Node authentication: certificates, and the CA that signs them.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -20,19 +20,19 @@ mod welcome;
 
 pub use welcome::Welcome;
 
-/// This node's part in it.
+/// This node's certificate and, if it has one, its CA key.
 #[derive(Debug)]
 pub(super) struct Credentials {
-    /// What the node shows.
+    /// The certificate that this node presents to peers.
     certificate: Certificate,
-    /// What it signs for others, if it holds the authority.
+    /// Signs certificates for other nodes, if this node has the CA key.
     pub(super) admitter: Admitter,
     me: NodeId,
     name: String,
-    /// Where the certificate is kept.
+    /// Directory in which the certificate is saved.
     dir: PathBuf,
     started: Instant,
-    /// Where those who ask for a certificate report back.
+    /// Channel on which certificate requests report their result.
     events: mpsc::Sender<Event>,
 }
 

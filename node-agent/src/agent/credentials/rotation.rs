@@ -1,4 +1,4 @@
-//! What each node does for another authority to take over, and what `homing ca show` tells of it.
+//! Each node's part in a CA rotation, and the report for `homing ca show`.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -12,13 +12,14 @@ use crate::agent::peers::Peers;
 use crate::api::{AuthorityReport, Response, RotationReport};
 
 impl Credentials {
-    /// Takes the step that the cluster has agreed on, or tells that it is taken. Called again until nothing is left to do.
+    /// Performs the current step of the committed rotation, or confirms that it is done. Call this repeatedly until the
+    /// rotation ends.
     pub(in crate::agent) fn follow_rotation(&mut self, peers: &Peers, agreed: &State, handle: &Handle) {
         let Some(rotation) = agreed.membership.rotation() else { return };
         let (identity, new) = (&self.certificate.identity, rotation.authority_pem.as_str());
         let (known, is_from_new) = (identity.authorities_pem(), identity.is_from(new));
         let trusted = match rotation.step {
-            // It was restored from a backup, and needs the old one until it has another certificate.
+            // This node was restored from a backup, and must trust the old CA until it has a new certificate.
             Step::Forget if !is_from_new => known.replace(new, "") + new,
             _ => rotation.trusted_pem(&known.replace(new, "")),
         };
@@ -30,15 +31,16 @@ impl Credentials {
             Step::Trust | Step::Show => self.tell_step(rotation, handle),
             Step::Forget => {
                 if let Err(error) = self.admitter.forget_replaced(rotation) {
-                    tracing::error!("the key of the former authority is still there: {}", chain(&error));
+                    tracing::error!("cannot delete the key of the previous CA: {}", chain(&error));
                 }
             }
         }
     }
 
-    /// Knows others by these authorities as soon as the endpoint is at hand.
+    /// Trusts exactly these CAs from the next time the endpoint is updated.
     ///
-    /// Whoever got in by another one would stay for as long as the connection holds. Members dial again.
+    /// Closes connections authenticated by any other CA, which would otherwise stay open indefinitely. Members
+    /// reconnect.
     fn trust(&mut self, authorities_pem: &str, peers: &Peers) {
         if self.certificate.refused.is_some_and(|refused| refused.elapsed() < TRUST_AGAIN) {
             return;
@@ -46,7 +48,7 @@ impl Credentials {
         match self.certificate.identity.trusting(authorities_pem) {
             Ok(identity) => self.certificate.fresh = Some(identity),
             Err(error) => {
-                return tracing::error!("the cluster's new authority is unreadable: {}", chain(&error));
+                return tracing::error!("cannot parse the cluster's new CA certificate: {}", chain(&error));
             }
         }
         for (_, connection) in
@@ -56,7 +58,8 @@ impl Credentials {
         }
     }
 
-    /// Whether a connection, which may have begun some time ago, shows a certificate that is worth nothing any more.
+    /// Returns whether a connection, which may predate a rotation, uses a certificate from a CA that is no longer
+    /// trusted.
     pub(in crate::agent) fn is_of_former_authority(&self, connection: &Connection) -> bool {
         !connection.is_from(self.certificate.identity.authorities_pem())
     }
@@ -67,21 +70,21 @@ impl Credentials {
         if rotation.has_followed(self.me) || just_told {
             return;
         }
-        // Whoever forgets it at a restart could talk to nobody.
+        // Save first: a node that forgot the new CA on restart could not connect to any peer.
         if let Err(error) = self.certificate.identity.save(&self.dir) {
-            return tracing::error!("the cluster's new authority is not kept: {}", chain(&error));
+            return tracing::error!("cannot save the cluster's new CA certificate: {}", chain(&error));
         }
         self.certificate.told = Some((rotation.step, Instant::now()));
         let (handle, step) = (handle.clone(), rotation.step);
         let follow = membership::Command::Follow { id: self.me, number: rotation.number, step };
         tokio::spawn(async move {
             if let Err(error) = handle.propose(Command::Membership(follow)).await {
-                tracing::info!("the cluster does not hear yet that this node follows it: {error}");
+                tracing::info!("cannot confirm the CA rotation step to the cluster, will retry: {error}");
             }
         });
     }
 
-    /// By whom the nodes know each other, and who is waited for.
+    /// Returns the trusted CAs and the nodes for which a rotation is waiting.
     pub(in crate::agent) fn report(&self, agreed: &State) -> Response {
         let membership = &agreed.membership;
         let authorities = self.certificate.identity.authorities().into_iter();
@@ -103,14 +106,14 @@ impl Credentials {
     }
 }
 
-/// Between two attempts to get a certificate of the new authority.
+/// Interval between attempts to get a certificate from the new CA.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
 
-/// After the endpoint has refused, for instance for a clock that is wrong.
+/// Delay before retrying after the endpoint has rejected the new identity, for example because the clock is wrong.
 const TRUST_AGAIN: Duration = Duration::from_secs(60);
 
-/// Why a connection is closed.
+/// Close reason for a connection with a certificate from a replaced CA. Peers compare this text, so it must not change.
 pub(in crate::agent) const FORMER: &str = "the certificate is one of a former authority";
 
-/// Between two attempts to tell the cluster.
+/// Interval between attempts to confirm a rotation step.
 const TELL_AGAIN: Duration = Duration::from_secs(5);

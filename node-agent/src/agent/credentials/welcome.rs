@@ -1,20 +1,20 @@
-//! What a joiner is told about the cluster that it joins.
+//! Information about the cluster that a joining node receives.
 
 use crate::members::{Member, node_id_from_hex, node_id_to_hex};
 
-/// What a joiner is told about the cluster, as the lines of a [grant](transport::join::JoinGrant).
+/// Cluster information for a joining node, sent as the text lines of a [grant](transport::join::JoinGrant).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Welcome {
     /// The cluster's name.
     pub cluster: String,
-    /// Whom it can dial.
+    /// Members that the new node can dial.
     pub members: Vec<Member>,
-    /// Whether it becomes a server.
+    /// Whether the new node becomes a Raft server.
     pub server: bool,
 }
 
 impl Welcome {
-    /// As lines for the grant.
+    /// Encodes the information as lines for the grant.
     pub(in crate::agent) fn lines(&self) -> Vec<String> {
         let member =
             |Member { id, name, addr }: &Member| format!("member {} {name} {addr}", node_id_to_hex(*id));
@@ -23,7 +23,7 @@ impl Welcome {
         std::iter::once(cluster).chain(role).chain(self.members.iter().map(member)).collect()
     }
 
-    /// Reads the lines; those of no known kind are left out.
+    /// Parses the lines of a grant, ignoring those of an unknown kind.
     #[must_use]
     pub fn parse(lines: &[String]) -> Welcome {
         let mut welcome = Welcome { cluster: String::new(), members: Vec::new(), server: false };

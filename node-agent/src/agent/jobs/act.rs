@@ -1,4 +1,4 @@
-//! Where jobs meet the rest of the agent.
+//! Connects the job manager to the rest of the agent.
 
 use cluster::queue::TaskId;
 use tui::model::EventLevel;
@@ -10,15 +10,15 @@ use crate::agent::programs::runs::Attempt;
 use crate::agent::protocol::NodeSample;
 
 impl Agent {
-    /// Asks about jobs, with what the other parts know.
+    /// Calls `operation` with the job manager and a view of the agent's current state.
     pub(in crate::agent) fn ask_jobs<T>(&mut self, ask: impl FnOnce(&mut Jobs, &Context<'_>) -> T) -> T {
-        // Of its own disk it knows more than it has last reported.
+        // Use the current disk state, which may be newer than the last report.
         let sample = NodeSample { disk_fails: self.disk_fails(), ..self.reporter.report.sample };
         ask(&mut self.jobs, &Context { peers: &self.peers, programs: &self.programs, sample })
     }
 
-    /// Whether no job could begin here for the disk's sake: it has refused records, or the log of a server, which then hears
-    /// of no new job.
+    /// Returns whether disk errors keep jobs from starting here: writing a task record has failed, or writing the Raft
+    /// log has, in which case this server learns of no new jobs.
     pub(in crate::agent) fn disk_fails(&self) -> bool {
         self.jobs.disk_fails() || self.consensus.part.trouble().is_some()
     }
@@ -41,7 +41,7 @@ impl Agent {
         self.programs.start_job_run(&started, job.owner.uid, attempt);
     }
 
-    /// Sums up what the tasks of this home use, and ends those that exceed their memory limit.
+    /// Sums the resource usage of this home's tasks, and kills those that exceed their memory limit.
     pub(in crate::agent) fn account_jobs(&mut self) {
         let (state, balances) = (self.jobs.agreed(), self.balancer.takes_part());
         self.jobs.usage.update(&self.programs, &self.peers, &state, balances);

@@ -1,4 +1,4 @@
-//! What users ask about jobs.
+//! Handles users' requests about jobs.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ impl Jobs {
         if *self.knowledge.borrow() == Knowledge::Old {
             let (mut knowledge, events) = (self.knowledge.clone(), self.events.clone());
             tokio::spawn(async move {
-                // An agent that ends answers nobody.
+                // If the agent is shutting down, the request is dropped.
                 if knowledge.wait_for(|known| *known != Knowledge::Old).await.is_ok() {
                     let _ = events.send(Event::Asked { caller, request: Request::Job(request), reply }).await;
                 }
@@ -35,10 +35,10 @@ impl Jobs {
             return;
         }
         if !self.is_current() && self.agreed().applied() == 0 {
-            let what = "cannot tell anything about jobs";
-            let why = "no server has been heard since this agent was started";
+            let what = "cannot access the job queue";
+            let why = "no server has been reachable since this agent started";
             let failure = Failure::new(ExitCode::NoAgent, what, why);
-            return respond(&reply, Err(failure.next("ask again when one is back: homing raft status")));
+            return respond(&reply, Err(failure.next("retry when a server is back: homing raft status")));
         }
         let response = match request {
             JobRequest::Once => {
@@ -102,12 +102,12 @@ impl Jobs {
         respond(&reply, response);
     }
 
-    /// A job, and the index if one task of it is meant. Whoever asks by name means one of his own.
+    /// Resolves a job ID, task ID or name to the job and, for a task, its index. Names refer to the caller's own jobs.
     pub(super) fn find(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, Option<u32>), Failure> {
         let agreed = self.agreed();
         let what = || format!("cannot find job {text}");
         let missing = |why: String| {
-            Failure::new(ExitCode::NotFound, what(), why).next("see what there is: homing jobs --all")
+            Failure::new(ExitCode::NotFound, what(), why).next("list the jobs: homing jobs --all")
         };
         let (number, index) = match text.parse::<TaskId>() {
             Ok(TaskId { job, index }) => (Some(job), Some(index)),
@@ -133,10 +133,10 @@ impl Jobs {
         Ok((Arc::clone(job), index))
     }
 
-    /// The same, of the caller's own jobs.
+    /// Like `find_job`, but fails unless the caller may access the job.
     pub(super) fn find_own(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, Option<u32>), Failure> {
         let (job, index) = self.find(caller, text)?;
-        // Output holds secrets as arguments do.
+        // Output can contain secrets, so it needs the same permission as the command line.
         if caller.may(Action::ReadCommand, job.owner.uid) {
             return Ok((job, index));
         }
@@ -145,21 +145,22 @@ impl Jobs {
             .next("ask its owner or root"))
     }
 
-    /// One task of the caller's own jobs.
+    /// Resolves `text` to a single task of a job that the caller may access.
     fn find_task(&self, caller: Caller, text: &str) -> Result<(Arc<Job>, TaskId), Failure> {
         let (job, index) = self.find_own(caller, text)?;
         if let (Some(array), None) = (job.spec.array, index) {
-            let why = format!("it is an array, {array}");
+            let why = format!("it is a job array with the indices {array}");
             let next = format!("name one task, such as {}", job.label(array.first()));
             return Err(
-                Failure::new(ExitCode::Usage, format!("cannot tell which task of {text}"), why).next(next)
+                Failure::new(ExitCode::Usage, format!("cannot determine which task of {text} is meant"), why).next(next)
             );
         }
         let id = TaskId { job: job.id, index: index.unwrap_or(0) };
         Ok((job, id))
     }
 
-    /// Proposes a command about a job of the caller's own; there may be none for a single task.
+    /// Proposes a command for a job that the caller may access. `command` returns `None` if it does not apply to a
+    /// single task.
     fn order(
         &self,
         caller: Caller,
@@ -171,7 +172,7 @@ impl Jobs {
         let what = format!("{what} {text}");
         let command = match self.find_own(caller, text) {
             Ok((job, index)) => command(&job, index).ok_or_else(|| {
-                let why = "it is one task, and this is done with whole jobs";
+                let why = "it is a single task, and this applies only to whole jobs";
                 Failure::new(ExitCode::Usage, what.clone(), why).next(format!("name the job: {}", job.id))
             }),
             Err(failure) => Err(failure),

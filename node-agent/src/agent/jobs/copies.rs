@@ -1,5 +1,6 @@
-//! A migration turns the pages that relatives have shared since `fork` into copies. This estimates them for each process, so
-//! that they do not count against its job. Where the figures are uncertain, it errs in favour of the job.
+//! A migration turns the pages that related processes have shared since `fork` into private copies. This module
+//! estimates those bytes for each process and credits them, so that they do not count against its job's memory. When in
+//! doubt, it errs in favour of the job.
 
 use machine::proc::{self, Memory};
 use migration::procfs;
@@ -7,25 +8,27 @@ use migration::procfs;
 use crate::agent::{Agent, Event};
 
 impl Agent {
-    /// Measures what a job's process, and those that migrate with it, share with others before they leave home.
+    /// Credits the memory that a job's process, and those that migrate with it, share with other processes before they
+    /// leave home.
     pub(in crate::agent) fn credit_departure(&self, pid: u32) {
         if self.programs.attempt_of(pid).is_none() {
             return;
         }
         let group = self.programs.inspector.groups().into_iter().find(|group| group.contains(&pid));
         self.credit(group.unwrap_or_else(|| vec![pid]), |pid| {
-            // Shared memory stays shared.
+            // Shared memory segments are not copied, so they earn no credit.
             let shmem_bytes = proc::process(pid)?.shmem_bytes;
             Some(Memory::of(pid)?.shared_bytes.saturating_sub(shmem_bytes))
         });
     }
 
-    /// Credits the children that a job's family has forked at the guest `from`, after it has left that guest.
+    /// Credits the memory of the children that a job's family forked on guest `from`, after the family has left that
+    /// guest.
     pub(in crate::agent) fn credit_forks(&mut self, members: &[u32], from: &str) {
         if !members.iter().any(|pid| self.programs.attempt_of(*pid).is_some()) {
             return;
         }
-        // The last children may be younger than the warden's last status.
+        // Rescan, because the newest children may have been forked after the warden's last status report.
         self.programs.find_descendants();
         let parent = |pid| Some(self.programs.care.seen(pid)?.process.parent);
         let is_member = |pid: &u32| members.contains(pid);
@@ -58,7 +61,7 @@ impl Agent {
         let events = self.events.clone();
         tokio::task::spawn_blocking(move || {
             let copies = pids.into_iter().filter_map(|pid| Some((pid, measure(pid)?))).collect();
-            // The agent may have ended.
+            // Sending fails only if the agent is shutting down.
             let _ = events.blocking_send(Event::Copies(copies));
         });
     }

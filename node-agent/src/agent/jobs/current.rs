@@ -1,7 +1,7 @@
-//! Whether this node knows what was agreed before its agent was started.
+//! Tracks whether this node's replicated state includes everything committed before its agent started.
 //!
-//! An agent that was killed just after it had acknowledged a job may come back with an older state. Until it has heard a
-//! later word of its own, it lets whoever asks about jobs wait, instead of saying that there is no such job.
+//! An agent that was killed just after acknowledging a job may restart with an older state. Until it has seen a new
+//! proposal of its own committed, it delays requests about jobs instead of replying that the job does not exist.
 
 use std::time::Duration;
 
@@ -11,21 +11,21 @@ use tokio::time::sleep;
 
 use crate::members::Member;
 
-/// What a node knows of the past.
+/// How up to date this node's replicated state is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Knowledge {
-    /// Maybe less than before its start.
+    /// The state may be older than it was before the agent started.
     Old,
-    /// No majority answers: nobody knows better.
+    /// No quorum is reachable, so no better state is available.
     Unsure,
-    /// All that was agreed before its start.
+    /// The state includes everything committed before the agent started.
     Current,
 }
 
 pub(super) fn watch(handle: Handle, me: Member) -> watch::Receiver<Knowledge> {
     let (told, known) = watch::channel(Knowledge::Old);
     tokio::spawn(async move {
-        // It is true in any case, and whatever comes of it stands behind all that was agreed before.
+        // Use this harmless command as a read barrier: it is committed after everything that was committed earlier.
         let listen = Command::Membership(membership::Command::Listen { id: me.id, addr: me.addr });
         while !told.is_closed() {
             if let Ok(request) = handle.request().await
@@ -41,5 +41,5 @@ pub(super) fn watch(handle: Handle, me: Member) -> watch::Receiver<Knowledge> {
     known
 }
 
-/// Between two questions, each of which waits for an answer itself.
+/// Delay between attempts, each of which also waits for its own timeout.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! A job is submitted: what is asked for is checked against the cluster before anything is written.
+//! Job submission: validates a job against the cluster before it is proposed to the queue.
 
 use cluster::queue::{After, Command, Home, Refused, Reply, Submission};
 use cluster::{
@@ -16,7 +16,7 @@ use jobs::{launch, room};
 use machine::proc::unix_ms;
 
 impl Jobs {
-    /// Completes a job with what this node knows.
+    /// Validates a new job and completes it into a submission, resolving its dependencies and its home.
     pub(super) fn complete(
         &self,
         context: &Context<'_>,
@@ -31,7 +31,7 @@ impl Jobs {
             for job in list {
                 let (job, index) = self.find(caller, &job)?;
                 if index.is_some() {
-                    let why = "a job waits for whole jobs, not for one task of an array";
+                    let why = "a job can depend only on whole jobs, not on one task of an array";
                     return Err(cannot_submit(ExitCode::Usage, why));
                 }
                 spec.after.push(After { job: job.id, any_end });
@@ -39,12 +39,13 @@ impl Jobs {
         }
         spec.store_devices();
         spec.check().map_err(|why| cannot_submit(ExitCode::Usage, why))?;
-        // The check of the queue takes `%%a` for an index. It is replicated, so all releases must keep it the same.
+        // The queue's own check mistakes `%%a` for an index. That check is replicated and must stay the same in all
+        // versions, so check here.
         let files = [&spec.setting.stdout, &spec.setting.stderr];
         if spec.array.is_some() && !files.into_iter().flatten().all(|path| launch::differs_by_task(path)) {
             let why =
-                "the tasks of an array would overwrite each other's output, since %% stands for a plain %";
-            return Err(cannot_submit(ExitCode::Usage, why).next("put %a into the file's name"));
+                "the tasks of the array would overwrite each other's output, because %% stands for a literal %";
+            return Err(cannot_submit(ExitCode::Usage, why).next("put %a in the file name"));
         }
         let rooms = self.rooms(context, &self.agreed());
         if usual_home && let Some(here) = rooms.first() {
@@ -57,7 +58,7 @@ impl Jobs {
         for name in spec.nodes.iter().chain(&spec.not_nodes).chain(home) {
             if !rooms.iter().any(|room| room.name == *name) {
                 let known = rooms.iter().map(|room| room.name.as_str()).collect::<Vec<_>>().join(", ");
-                let why = format!("there is no node {name}; there are {known}");
+                let why = format!("there is no node {name}; the nodes are {known}");
                 return Err(cannot_submit(ExitCode::NotFound, why));
             }
         }
@@ -65,23 +66,23 @@ impl Jobs {
         let mut homes = homes.filter(|room| memory_limit_bytes.is_some() && room.answers);
         if let Some(old) = homes.find(|room| !context.peers.affirms(room.id, MANAGES_TREES)) {
             let why = format!(
-                "{} could be its home, and runs a release that does not enforce --mem-limit",
+                "{} could become its home, but runs a version that does not enforce --mem-limit",
                 old.name
             );
-            let next = format!("upgrade {0}, or leave it out: --not-node {0}", old.name);
+            let next = format!("upgrade {0}, or exclude it: --not-node {0}", old.name);
             return Err(cannot_submit(ExitCode::Version, why).next(next));
         }
         let obstacles = room::obstacles(&spec, &rooms);
         if !obstacles.is_empty() {
             let failure = Failure::new(ExitCode::Refused, "cannot submit: no node could ever run it", "");
-            let next = "ask for less, or add a node that has it";
+            let next = "request fewer resources, or add a node that has them";
             return Err(Failure { why: obstacles, ..failure }.next(next));
         }
         Ok(Submission { owner, origin: self.me.id, spec, at_unix_ms: unix_ms() })
     }
 }
 
-/// Brings a submission into the queue; its number.
+/// Proposes a submission to the queue, and returns the job's ID.
 pub(super) async fn submit(
     handle: &Handle,
     on_their_way: &OnTheirWay,
@@ -90,7 +91,7 @@ pub(super) async fn submit(
 ) -> Result<u64, Failure> {
     let what = "cannot submit";
     let agreed = handle.state().borrow().clone();
-    // One that is asked for again may be in the queue already.
+    // A retried submission may already be in the queue.
     let is_new = agreed.outcome(&once).is_none();
     let claim = on_their_way.claim(&agreed.queue, &submission);
     if is_new && claim.is_none() {
@@ -99,39 +100,40 @@ pub(super) async fn submit(
     let command = ClusterCommand::Queue(Command::Submit(Box::new(submission)));
     match handle.propose_and_see(once, command).await {
         Ok(ClusterReply::Queue(Reply::Submitted { job })) => Ok(job),
-        Ok(other) => Err(Failure::new(ExitCode::Failed, what, format!("the cluster answered {other:?}"))),
+        Ok(other) => Err(Failure::new(ExitCode::Failed, what, format!("unexpected reply from the cluster: {other:?}"))),
         Err(error) => Err(refused(what, &error)),
     }
 }
 
-/// Why a command of the queue was not done, for whoever typed it.
+/// Converts the error of a failed queue command into a user-facing failure with a hint.
 pub(super) fn refused(what: &str, error: &ProposeError) -> Failure {
     let (code, next) = match error {
         ProposeError::Refused(ClusterRefused::Queue(refused)) => match refused {
             Refused::NoSuchJob { .. } | Refused::NoSuchTask { .. } => {
-                (ExitCode::NotFound, "see what there is: homing jobs --all")
+                (ExitCode::NotFound, "list the jobs: homing jobs --all")
             }
             Refused::NotYours { .. } => (ExitCode::NotAllowed, "ask its owner or root"),
-            Refused::NameTaken { .. } => (ExitCode::Failed, "give another name, or cancel that job first"),
+            Refused::NameTaken { .. } => (ExitCode::Failed, "choose another name, or cancel that job first"),
             Refused::TooMany | Refused::Full => {
-                (ExitCode::Failed, "wait until some are over, or use an array")
+                (ExitCode::Failed, "wait until some jobs have finished, or use a job array")
             }
             Refused::TooLong { .. } => (ExitCode::Failed, "put long arguments into a file, or split the job"),
             Refused::NothingWaits { .. } => {
-                (ExitCode::Refused, "stop what runs: homing kill -s STOP, and on with -s CONT")
+                (ExitCode::Refused, "pause running tasks with homing kill -s STOP, and resume them with -s CONT")
             }
             Refused::Senseless(_) => (ExitCode::Usage, "see homing submit --help"),
             _ => (ExitCode::Failed, "see homing jobs --all"),
         },
         ProposeError::Refused(ClusterRefused::NotAllowed) => (
             ExitCode::NotAllowed,
-            "do it at the node where the job was submitted, or at a server: homing raft status",
+            "run this on the node where the job was submitted, or on a server: homing raft status",
         ),
         ProposeError::NoQuorum { .. } | ProposeError::Stopped(_) => (
             ExitCode::NoAgent,
-            "it may still be done when they answer: look at homing jobs before you ask again",
+            "the command may still take effect when the servers are back: check homing jobs before \
+             retrying",
         ),
-        _ => (ExitCode::Failed, "see the agent's messages"),
+        _ => (ExitCode::Failed, "see the agent's log"),
     };
     Failure::new(code, what, chain(error)).next(next)
 }

@@ -1,4 +1,4 @@
-//! `homing cancel`: cancels what waits or runs, and ends the processes that finished tasks have left running.
+//! `homing cancel`: cancels waiting and running tasks, and kills the processes that finished tasks have left running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use crate::agent::protocol::{PeerRequest, PeerResponse};
 use crate::api::jobs::JobResponse;
 
 impl Jobs {
-    /// Cancels a job, or one task, for the user `by`, who is allowed to.
+    /// Cancels a job or one task on behalf of user `uid`, whose permission has been checked.
     pub(super) fn cancel(
         &self,
         context: &Context<'_>,
@@ -49,7 +49,7 @@ impl Jobs {
             if result.is_err() && !was_over {
                 return respond(&reply, result.map(|()| JobResponse::Done));
             }
-            // Tasks may have finished while the command was under way.
+            // Reread the job: tasks may have finished while the command was being committed.
             let job = handle.state().borrow().queue.job(job.id).cloned().unwrap_or(job);
             let tasks = job
                 .all_touched()
@@ -62,7 +62,7 @@ impl Jobs {
                     Some(connection) => {
                         end_there(connection, &PeerRequest::EndLeftovers { job: job.id, index, by }).await
                     }
-                    None => Err("it does not answer".to_owned()),
+                    None => Err("the node is not connected".to_owned()),
                 };
                 match (ended, known.get(&home)) {
                     (Ok(true), _) => result = Ok(()),
@@ -73,14 +73,14 @@ impl Jobs {
                 }
             }
             if !failures.is_empty() {
-                let failure = Failure::new(ExitCode::Failed, what, "").next("cancel it again at that node");
+                let failure = Failure::new(ExitCode::Failed, what, "").next("run the cancel again on that node");
                 result = Err(Failure { why: failures, ..failure });
             }
             respond(&reply, result.map(|()| JobResponse::Done));
         });
     }
 
-    /// Ends the leftovers of a job at this node for the peer `from`. Resolves to whether there were any.
+    /// Kills a job's leftover processes on this node at the request of peer `from`. Resolves to whether there were any.
     pub(in crate::agent) fn end_leftovers_for(
         &self,
         from: NodeId,
@@ -93,7 +93,7 @@ impl Jobs {
         let (job, dir) = (self.agreed().queue.job(job).cloned(), self.dir.clone());
         async move {
             allowed?;
-            Ok(end_here(dir, job.ok_or("its home does not know it")?, index).await)
+            Ok(end_here(dir, job.ok_or("the job is unknown to its home node")?, index).await)
         }
     }
 }
@@ -102,17 +102,17 @@ fn selects(job: u64, index: Option<u32>, task: TaskId) -> bool {
     task.job == job && index.is_none_or(|index| index == task.index)
 }
 
-/// Starts to end the leftovers at this node. Returns whether there are any.
+/// Starts killing a job's leftover processes on this node. Returns whether there are any.
 async fn end_here(dir: PathBuf, job: Arc<Job>, index: Option<u32>) -> bool {
     let find = move || -> Vec<(Record, Started)> {
         let records = Record::all(&dir).into_iter().filter(|(task, _)| selects(job.id, index, *task));
         let with_leftovers = records.filter_map(|(_, record)| {
             record.status().ok()?.filter(|status| status.has_leftovers)?;
-            // A record of another cluster can have the same job number.
+            // Check the owner, because a record from another cluster can have the same job number.
             let started = record.started().ok()?.filter(|started| started.owner == Some(job.owner.uid))?;
             tree::exists(&started).then_some((record, started))
         });
-        // From here on the parents kill them even if this agent dies.
+        // Once the record is marked, the job's parent process kills the leftovers even if this agent dies.
         with_leftovers.inspect(|(record, _)| drop(record.set_unwanted())).collect()
     };
     let found = tokio::task::spawn_blocking(find).await.unwrap_or_default();
@@ -126,7 +126,7 @@ async fn end_here(dir: PathBuf, job: Arc<Job>, index: Option<u32>) -> bool {
 async fn end_there(connection: &Connection, request: &PeerRequest) -> Result<bool, String> {
     match peers::ask(connection, request).await {
         Ok(PeerResponse::LeftoversEnded(ended)) => ended,
-        Ok(_) => Err("it sent an unexpected answer".into()),
+        Ok(_) => Err("the node sent an unexpected reply".into()),
         Err(refusal) => Err(refusal.reason().text),
     }
 }

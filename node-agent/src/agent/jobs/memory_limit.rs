@@ -16,14 +16,15 @@ use super::usage::Away;
 use crate::agent::background::Background;
 use crate::agent::programs::Programs;
 
-/// The measurements under way, by user, and the attempts whose last one exceeded their limit.
+/// Enforcement state: the running measurement of each user, and the attempts whose last measurement exceeded their
+/// limit.
 #[derive(Debug, Default)]
 pub(super) struct Enforcer {
     by_user: HashMap<u32, Background<Vec<(Limited, u64)>>>,
     suspects: HashSet<Mark>,
 }
 
-/// A running attempt with a limit.
+/// A running attempt with a memory limit.
 #[derive(Clone, Debug)]
 struct Limited {
     task: TaskId,
@@ -88,10 +89,10 @@ impl Jobs {
 }
 
 fn measure(limited: Limited, away: &Away) -> (Limited, u64) {
-    // The tree is walked rather than taken from the managed processes, which `run --alone` would escape.
+    // Walk the process tree instead of using the managed processes, which a task could escape with `run --alone`.
     let mut at_home = tree::processes(&limited.started, Instant::now());
     at_home.retain(|process| !away.pids.contains(&process.pid));
-    // Resident sizes are cheap to read, and an upper bound.
+    // Try resident sizes first: they are cheap to read and an upper bound.
     let resident_bytes = at_home.iter().map(Process::own_bytes).sum();
     let home_bytes = match away.total_with(resident_bytes) <= limited.limit_bytes {
         true => resident_bytes,
@@ -107,7 +108,7 @@ fn measure(limited: Limited, away: &Away) -> (Limited, u64) {
 async fn kill(record: Record, started: Started, end: End) {
     let written = tokio::task::spawn_blocking(move || record.impose_end(&end)).await;
     if let Ok(Err(error)) = written {
-        tracing::warn!(%error, "cannot record that process {} is killed for its memory", started.pid);
+        tracing::warn!(%error, "cannot record that process {} is being killed for exceeding its memory limit", started.pid);
     }
     tree::kill_after(&started, Duration::ZERO).await;
 }

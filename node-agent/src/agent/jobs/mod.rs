@@ -1,18 +1,19 @@
-//! Submitted jobs: this node takes what waits for it, starts it, and tells how it ended.
+//! The job manager: claims waiting tasks for this node, starts them, and reports how they ended.
 //!
-//! The cluster's [queue](cluster::queue) says what is to be; the [records](jobs::record) on disk say what is; a
-//! [table](jobs::step) says what follows. Each look at a task begins anew, so it does not matter when an agent dies:
+//! The cluster's [queue](cluster::queue) holds the desired state, the [records](jobs::record) on disk hold the actual
+//! state, and a [table](jobs::step) gives the next action. Each reconciliation of a task starts from scratch, so an
+//! agent may die at any point:
 //!
-//! | an agent dies after | the next one finds | and |
+//! | an agent dies after | the next agent finds | and |
 //! |---|---|---|
-//! | it has written the record | a task that waits | takes it, or leaves it to others |
-//! | it has asked for the task | a task that waits, or its own | the same; both questions have one answer |
-//! | the queue has given it the task | its own task, nothing started | starts the parent |
-//! | it has started the parent | the parent's lock, or its program | waits for the parent; a second one would end at once |
-//! | the program has begun or ended | the parent's word | tells the queue |
+//! | writing the record | a waiting task | claims it, or leaves it to other nodes |
+//! | proposing to claim the task | a waiting task, or its own | does the same; both proposals have the same outcome |
+//! | the queue has assigned it the task | its own task, not started | starts the parent process |
+//! | starting the parent process | the parent's lock, or its program | waits for the parent; a second one would exit at once |
+//! | the program has started or exited | the parent's status file | reports that to the queue |
 //!
-//! A home that nobody can reach goes on, and tells when it is reached again. If the machine was restarted, what had begun is
-//! lost, and what had not is started.
+//! An unreachable home keeps running its tasks, and reports when it is reachable again. After a reboot, tasks that had
+//! started are lost, and the others are started.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -54,23 +55,23 @@ pub(super) use output::Wanted;
 use take::QueueHead;
 use usage::Usage;
 
-/// What an agent needs for jobs.
+/// The agent's job manager.
 #[derive(Debug)]
 pub(super) struct Jobs {
-    /// Where the records are.
+    /// Directory of the task records.
     dir: PathBuf,
     program: PathBuf,
     socket: PathBuf,
     wardens: PathBuf,
-    /// Whether what was submitted elsewhere may run as root.
+    /// Whether jobs submitted on other nodes may run as root.
     allow_root: bool,
     me: Member,
-    /// The queue, and the way to change it.
+    /// Handle for reading the replicated queue and proposing changes to it.
     handle: Handle,
-    /// Where those who tend a task report back.
+    /// Channel on which reconciliations report their result.
     events: mpsc::Sender<Event>,
     knowledge: watch::Receiver<Knowledge>,
-    /// The tasks that this node runs, and those that it is about to take.
+    /// The tasks that this node runs or is about to claim.
     own: BTreeMap<TaskId, Own>,
     seconds: u64,
     line: Option<QueueHead>,
@@ -80,42 +81,42 @@ pub(super) struct Jobs {
     quota: Arc<Mutex<Quota>>,
 }
 
-/// What is looked at of the rest of the agent.
+/// The job manager's read-only view of the rest of the agent.
 #[derive(Debug)]
 pub(super) struct Context<'a> {
     pub(super) peers: &'a Peers,
     pub(super) programs: &'a Programs,
-    /// Of this node, as it is.
+    /// Current resource sample of this node.
     pub(super) sample: NodeSample,
 }
 
-/// A task at its home.
+/// State of a task whose home is this node.
 #[derive(Debug, Default)]
 struct Own {
-    /// What was last done about it; only what is new is looked at at once.
+    /// Attempt and desired state at the last reconciliation. Only a change triggers an immediate new one.
     known: Option<(u32, Agreed)>,
-    /// It is just being tended.
+    /// Whether a reconciliation is running.
     busy: bool,
-    /// There is news since that began.
+    /// Whether something has changed since the last reconciliation started.
     news: bool,
     program: Option<Started>,
-    /// What kept it from being done; it is tried again after a while.
+    /// Error of the last reconciliation, which is retried later.
     obstacle: Option<Obstacle>,
 }
 
 impl Jobs {
-    /// Whether this node knows what was agreed before its agent was started.
+    /// Returns whether this node's replicated state includes everything committed before its agent started.
     pub(super) fn is_current(&self) -> bool {
         *self.knowledge.borrow() == Knowledge::Current
     }
 
-    /// Whether the disk has refused the record of some task lately. It is asked again once none is left of which that is
-    /// known, and they are forgotten within [`LOOK_S`].
+    /// Returns whether writing a task record has failed recently. Such errors are cleared within
+    /// [`RECHECK_INTERVAL_S`], after which the disk is tried again.
     pub(super) fn disk_fails(&self) -> bool {
         self.own.values().any(|own| matches!(own.obstacle, Some(Obstacle::Disk(_))))
     }
 
-    /// Must be called within a tokio runtime.
+    /// Creates the job manager. Must be called within a tokio runtime.
     pub(super) fn new(options: &Options, handle: &Handle, me: &Member, events: mpsc::Sender<Event>) -> Jobs {
         Jobs {
             dir: options.dirs.jobs(),
@@ -139,12 +140,12 @@ impl Jobs {
 }
 
 impl Jobs {
-    /// What the cluster has agreed on, as far as this node knows.
+    /// Returns this node's copy of the replicated state.
     fn agreed(&self) -> Arc<ClusterState> {
         self.handle.state().borrow().clone()
     }
 
-    /// Looks at the tasks of this node about which there is news, and takes more if there is room.
+    /// Reconciles the local tasks that have changed, and claims more tasks if there is capacity.
     pub(super) fn tend(&mut self, context: &Context<'_>) {
         let agreed = self.agreed();
         let own = agreed.queue.active().filter(|(_, _, task)| task.state.node() == Some(self.me.id));
@@ -156,14 +157,15 @@ impl Jobs {
         self.take(context, &agreed);
     }
 
-    /// The same once a second. Each task has its turn to be looked at without news: a parent may have died without a word.
+    /// Does the once-a-second work. Unchanged tasks are rechecked in turn, because a parent process may die without
+    /// notice.
     pub(super) fn tend_again(&mut self, context: &Context<'_>) {
         self.seconds += 1;
         let turn = self.seconds % LOOK_S;
         let mut quiet = Vec::new();
         for (task, own) in &mut self.own {
             own.news |= own.obstacle.is_some();
-            // The parents of releases up to 162d9ef speak an older interface, and cannot notify this agent.
+            // Parent processes of versions up to 162d9ef use an older interface, and cannot notify this agent.
             let is_silent = own.program.as_ref().is_some_and(|program| program.subreaper.is_none());
             if task.job.wrapping_add(task.index.into()) % LOOK_S != turn && !is_silent {
                 continue;
@@ -183,8 +185,8 @@ impl Jobs {
         }
     }
 
-    /// Looks at the records of tasks that should just run, all in one go, and tells of those about which there is something
-    /// to be done.
+    /// Checks the records of tasks that are expected to be running, in one blocking task, and sends an event for each
+    /// that needs action.
     fn look_at_quiet(&self, tasks: Vec<(TaskId, Record, Agreed)>) {
         if tasks.is_empty() {
             return;
@@ -200,8 +202,8 @@ impl Jobs {
         });
     }
 
-    /// Looks at a task unless nothing has changed, or somebody is just looking. Without a word of the queue it is still to
-    /// be taken.
+    /// Starts reconciling a task, unless nothing has changed or a reconciliation is running. If `desired` is `None`,
+    /// the task has yet to be claimed.
     fn tend_one(&mut self, job: &Arc<Job>, task: TaskId, attempt: u32, agreed: Option<Agreed>) {
         let own = self.own.entry(task).or_default();
         let known = Some((attempt, agreed.unwrap_or(Agreed::Runs { told: false })));
@@ -229,7 +231,7 @@ impl Jobs {
         let events = self.events.clone();
         tokio::spawn(async move {
             let (tended, parent) = tending.run().await;
-            // Without an agent there is nobody to tell.
+            // Sending fails only if the agent is shutting down.
             let _ = events.send(Event::JobTended { task, attempt, tended }).await;
             if let Some(parent) = parent {
                 parent.ended().await;
@@ -238,7 +240,7 @@ impl Jobs {
         });
     }
 
-    /// Takes in what came of a look at a task. Returns its program if that has begun since.
+    /// Handles the result of a reconciliation. Returns the task's process if it has newly started.
     pub(super) fn on_tended(
         &mut self,
         context: &Context<'_>,
@@ -248,7 +250,7 @@ impl Jobs {
         let own = self.own.get_mut(&task)?;
         let has_news = own.news;
         own.busy = false;
-        // It is tried again every second.
+        // Log an error only when it changes, because it is retried every second.
         if let Some(obstacle) = tended.obstacle.as_ref().filter(|new| own.obstacle.as_ref() != Some(new)) {
             tracing::warn!("job {task}: {obstacle}");
         }
@@ -261,7 +263,7 @@ impl Jobs {
         began
     }
 
-    /// A parent has started its program, or has ended.
+    /// Handles the notification that a task's parent process has started its program or has exited.
     pub(super) fn on_news(&mut self, context: &Context<'_>, task: TaskId) {
         if let Some(own) = self.own.get_mut(&task) {
             own.news = true;
@@ -269,14 +271,14 @@ impl Jobs {
         }
     }
 
-    /// Keeps the records of each user within the share, unless the last pass is still at work.
+    /// Enforces each user's disk quota for task records, unless the previous pass is still running.
     fn enforce_quota(&self, must_scan: bool) {
         let Ok(mut quota) = Arc::clone(&self.quota).try_lock_owned() else { return };
         let agreed = self.agreed();
         tokio::task::spawn_blocking(move || quota.enforce(&agreed.queue, must_scan));
     }
 
-    /// Removes the records of jobs that the cluster has forgotten.
+    /// Deletes the records of jobs that have been dropped from the queue.
     fn forget_records(&self) {
         let (dir, agreed) = (self.dir.clone(), self.agreed());
         tokio::task::spawn_blocking(move || {
@@ -285,12 +287,12 @@ impl Jobs {
             };
             for (_, record) in Record::all(&dir).into_iter().filter(is_needless) {
                 if let Err(error) = record.remove() {
-                    tracing::warn!("{} stays: {error}", record.dir().display());
+                    tracing::warn!("cannot delete the task record {}: {error}", record.dir().display());
                 }
             }
         });
     }
 }
 
-/// Within so many seconds every task is looked at, whether there is news or not.
+/// Interval at which every task is rechecked even if nothing has changed, in seconds.
 const LOOK_S: u64 = 20;

@@ -1,4 +1,4 @@
-//! Reads the output of tasks and sends signals to them, here or at the node that is their home.
+//! Reads the output of tasks and sends signals to them, locally or through their home node.
 
 use std::time::Instant;
 
@@ -17,17 +17,17 @@ use crate::api::jobs::{JobResponse, Output};
 use jobs::output::{self, Piece, Stream};
 use jobs::signal;
 
-/// An attempt whose output is read.
+/// The attempt of a task whose output is being read.
 struct Attempt {
     number: u32,
-    /// Its home, where the output is; `None` before it has begun.
+    /// Home node of the attempt, which has its output; `None` if it has not started.
     home: Option<NodeId>,
     is_over: bool,
     is_followed: bool,
 }
 
 impl Attempt {
-    /// The attempt that is asked for, or the last that has begun.
+    /// Returns the requested attempt, or by default the last one that has started.
     fn of(job: &Job, index: u32, wanted: Option<u32>) -> Attempt {
         let Some(task) = job.touched(index) else {
             let is_over = job.end_of(index).is_some();
@@ -39,14 +39,14 @@ impl Attempt {
         if number == now {
             return Attempt { number, home, is_over: task.state.end().is_some(), is_followed: false };
         }
-        // A task can be cancelled before its next attempt begins.
+        // A task can be cancelled before its next attempt starts.
         let is_followed = number + 1 < now || home.is_some() || task.state.end().is_none();
-        // Most attempts of a task have one home; where an earlier one left nothing, there is nothing to read.
+        // Only the previous attempt's home is recorded. If an earlier attempt ran elsewhere, its output is not found.
         Attempt { number, home: task.node_before, is_over: true, is_followed }
     }
 }
 
-/// A piece of output.
+/// The stream and offset from which to read output.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::agent) struct Wanted {
     pub(in crate::agent) stream: Stream,
@@ -85,7 +85,7 @@ impl Jobs {
             return respond(&reply, Ok(JobResponse::Output(Box::new(empty))));
         };
         let complete = move |(piece, dropped_bytes): (Piece, u64)| {
-            // Asked for before the end was known, it may have grown since.
+            // Report the end only with an empty chunk: more output may remain after this one.
             let over = over && piece.bytes.is_empty();
             JobResponse::Output(Box::new(Output { piece, over, dropped_bytes, ..empty }))
         };
@@ -110,7 +110,7 @@ impl Jobs {
             let unreachable = |why: String| {
                 let failure =
                     Failure::new(ExitCode::NoAgent, what.clone(), format!("its home {name}: {why}"));
-                failure.next("wait until it answers again: homing nodes")
+                failure.next("retry when the node is reachable again: homing nodes")
             };
             let read = match connection {
                 Err(refusal) => Err(unreachable(refusal.reason().text)),
@@ -118,7 +118,7 @@ impl Jobs {
                     Ok(PeerResponse::Output(Ok(read))) => Ok(complete(read)),
                     Ok(PeerResponse::Output(Err(why))) if why == NOT_KEPT => Err(missing),
                     Ok(PeerResponse::Output(Err(why))) => Err(unreachable(why)),
-                    Ok(_) => Err(unreachable("it answered something else than was asked".into())),
+                    Ok(_) => Err(unreachable("the node sent an unexpected reply".into())),
                     Err(refusal) => Err(unreachable(refusal.reason().text)),
                 },
             };
@@ -138,12 +138,12 @@ impl Jobs {
         let record = Record::of(&self.dir, task, attempt);
         tokio::task::spawn_blocking(move || {
             let read = allowed.and_then(|()| read(&record, wanted));
-            // The peer may be gone; then nobody waits for the answer.
+            // The peer may have disconnected.
             let _ = reply.send(PeerResponse::Output(read));
         });
     }
 
-    /// Sends a signal to everything of a job that runs.
+    /// Sends a signal to all running tasks of a job, or to one task.
     pub(super) fn kill(
         &self,
         context: &Context<'_>,
@@ -165,9 +165,9 @@ impl Jobs {
             .collect();
         if running.is_empty() {
             let (why, next) = if job.is_over() {
-                ("it is over", "see homing jobs --all; homing cancel ends what it has left running")
+                ("it has already finished", "see homing jobs --all; homing cancel kills any processes that it has left running")
             } else {
-                ("nothing of it runs", "end what waits: homing cancel")
+                ("none of its tasks is running", "to cancel waiting tasks: homing cancel")
             };
             return respond(&reply, Err(Failure::new(ExitCode::Refused, what, why).next(next)));
         }
@@ -190,7 +190,7 @@ impl Jobs {
                     Err(refusal) => Err(refusal.reason().text),
                     Ok(connection) => match peers::ask(&connection, &request).await {
                         Ok(PeerResponse::Signalled(done)) => done,
-                        Ok(_) => Err("it answered something else than was asked".into()),
+                        Ok(_) => Err("the node sent an unexpected reply".into()),
                         Err(refusal) => Err(refusal.reason().text),
                     },
                 };
@@ -208,7 +208,7 @@ impl Jobs {
         });
     }
 
-    /// Sends a signal to a task whose home this node is, as far as the user `by` may.
+    /// Sends a signal to a task whose home is this node, with the permissions of user `uid`.
     pub(in crate::agent) fn signal_here(
         &self,
         (task, attempt): (TaskId, u32),
@@ -221,27 +221,28 @@ impl Jobs {
             allowed?;
             let signal =
                 Signal::from_named_raw(signal).ok_or_else(|| format!("there is no signal {signal}"))?;
-            let started = record.started().map_err(|error| format!("cannot read its record: {error}"))?;
-            let started = started.filter(|started| started.process().is_some()).ok_or("it does not run")?;
+            let started = record.started().map_err(|error| format!("cannot read the task's record: {error}"))?;
+            let started = started.filter(|started| started.process().is_some()).ok_or("the task is not running")?;
             signal::send(&started, signal, by, since)
         };
         async move { tokio::task::spawn_blocking(send).await.map_err(|error| error.to_string())? }
     }
 
-    /// A node may say who its users are to the jobs that were submitted there; a server is believed in any case.
+    /// Checks that a peer may act for a user on a task: it must be the node where the job was submitted, or a Raft
+    /// server.
     pub(in crate::agent) fn check_peer(&self, from: NodeId, task: TaskId) -> Result<(), String> {
         let agreed = self.agreed();
         let is_origin = agreed.queue.job(task.job).is_some_and(|job| job.origin == from);
         if is_origin || agreed.membership.servers().any(|(server, _)| server == from) {
             return Ok(());
         }
-        Err("ask where the job was submitted, or at a server".into())
+        Err("run this on the node where the job was submitted, or on a server".into())
     }
 
     pub(super) fn check_owner(&self, task: TaskId, by: u32) -> Result<(), String> {
         let agreed = self.agreed();
-        let job = agreed.queue.job(task.job).ok_or("its home does not know it")?;
-        if by == 0 || by == job.owner.uid { Ok(()) } else { Err("it belongs to somebody else".into()) }
+        let job = agreed.queue.job(task.job).ok_or("the job is unknown to its home node")?;
+        if by == 0 || by == job.owner.uid { Ok(()) } else { Err("the job belongs to another user".into()) }
     }
 }
 
@@ -252,13 +253,13 @@ fn read(record: &Record, wanted: Wanted) -> Result<(Piece, u64), String> {
     };
     let piece =
         output::read(record.dir(), wanted.stream, wanted.offset).map_err(|error| error.to_string())?;
-    // Checked last, because a record that was removed meanwhile reads as output that has ended.
+    // Check this last: a record that was deleted during the read looks like the end of the output.
     if piece.bytes.is_empty() && !record.dir().exists() {
         return Err(NOT_KEPT.into());
     }
     Ok((piece, dropped_bytes))
 }
 
-/// The answer for an attempt that has no record here. Peers compare this text, so it must not change.
+/// Error text for an attempt that has no record here. Peers compare this text, so it must not change.
 const NOT_KEPT: &str =
     "it was removed to make room for its owner's newer output, or is at an earlier home of the job";

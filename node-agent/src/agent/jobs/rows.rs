@@ -1,4 +1,4 @@
-//! Jobs as they are shown.
+//! Builds the rows that `homing jobs` displays.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::view;
 use jobs::room::{self, Room};
 
 impl Jobs {
-    /// All jobs, or all tasks of one.
+    /// Returns a row for each job or, if `job` is given, for each of its tasks.
     pub(super) fn rows(
         &self,
         context: &Context<'_>,
@@ -38,7 +38,7 @@ impl Jobs {
                     .filter(|job| all || !job.is_over() || of_job(&usage, job, None).next().is_some())
                     .collect();
                 let skipped = shown.len().saturating_sub(ROWS_MAX);
-                // The newest matter most.
+                // If there are too many jobs, show the newest.
                 let rows: Vec<JobRow> = shown.iter().skip(skipped).map(|job| row(job, None)).collect();
                 (rows, shown.len())
             }
@@ -71,7 +71,8 @@ impl Jobs {
         JobResponse::Row(Box::new(self.row(context, caller, (job, index), &rooms, &usage)))
     }
 
-    /// Returns the usage that matches the queue: from the task's home, of its last attempt, and before or after its end.
+    /// Returns the usage reports that match the queue: from the task's home, for its latest attempt, and agreeing on
+    /// whether it has ended.
     fn current_usage<'a>(&'a self, context: &'a Context<'_>, state: &ClusterState) -> UsageByTask<'a> {
         let is_current = |(home, usage): &(NodeId, &TaskUsage)| {
             let task = state.queue.job(usage.task.job).and_then(|job| job.touched(usage.task.index));
@@ -91,7 +92,7 @@ impl Jobs {
         rooms: &[Room],
         usage: &UsageByTask<'_>,
     ) -> JobRow {
-        // One task speaks for itself; an array is shown by its counts.
+        // A single task is shown with its own state, an array with its counts.
         let one = index.or_else(|| job.spec.array.is_none().then_some(0));
         let task = one.and_then(|index| job.touched(index));
         let end = one.map_or_else(|| job.end(), |index| job.end_of(index));
@@ -114,7 +115,7 @@ impl Jobs {
         let nodes: Vec<String> = nodes.map(|node| context.peers.name_of_number(*node)).collect();
         let may_read = caller.may(Action::ReadCommand, job.owner.uid);
         let note = Some(self.note_of(context, job, one, task, end, rooms)).filter(|note| !note.is_empty());
-        // The obstacle can name the owner's files.
+        // The reason can contain the owner's file names.
         let hold = self.hold_of(context, job).filter(|_| may_read && end.is_none());
         let notes = note.into_iter().chain(hold).chain(usage_notes(job, &usage));
         let place = |(home, pid)| match usage.first().filter(|usage| usage.processes > 1).and(nodes.first()) {
@@ -152,7 +153,7 @@ impl Jobs {
         }
     }
 
-    /// Returns why the tasks of a job cannot leave their home, if one has reported that.
+    /// Returns why a job's tasks cannot migrate from their home, if a home has reported a reason.
     fn hold_of(&self, context: &Context<'_>, job: &Job) -> Option<String> {
         let reported = context.peers.members.iter().filter_map(|member| context.peers.details(member.id));
         let mut reported = reported
@@ -163,7 +164,7 @@ impl Jobs {
         Some(format!("cannot migrate: {}", view::shorten(why)))
     }
 
-    /// Why it waits, or how it ended.
+    /// Returns the note that explains why a job or task is waiting, or how it ended.
     fn note_of(
         &self,
         context: &Context<'_>,
@@ -178,7 +179,7 @@ impl Jobs {
         }
         let task_at = |index| TaskId { job: job.id, index };
         let tasks = one.map_or(task_at(0)..=task_at(u32::MAX), |index| task_at(index)..=task_at(index));
-        // What kept a task from beginning here is no news of it once another node has it.
+        // A local startup error no longer applies once another node has claimed the task.
         let is_here = |id: &TaskId| {
             let state = job.touched(id.index).map(|task| &task.state);
             state.is_none_or(|state| *state == State::Waiting || state.node() == Some(self.me.id))
@@ -189,7 +190,7 @@ impl Jobs {
             let is_silent = rooms.iter().any(|room| room.id == home && !room.answers);
             let silent =
                 is_silent.then(|| format!("its home {} does not answer", context.peers.name_of(home)));
-            let ending = task.filter(|task| task.cancel.is_some()).map(|_| "it is being ended".to_owned());
+            let ending = task.filter(|task| task.cancel.is_some()).map(|_| "it is being cancelled".to_owned());
             let notes: Vec<String> = [ending, silent, obstacle].into_iter().flatten().collect();
             return notes.join("; ");
         }
@@ -211,18 +212,18 @@ impl Jobs {
             return format!("waits for job {}", jobs.join(", "));
         }
         if job.startable() == 0 {
-            return format!("{} at a time", job.active_count());
+            return format!("limited to {} tasks at a time", job.active_count());
         }
         let first = self.line.and_then(|line| line.kept_from(job));
         match (room::find(&job.spec, rooms), first) {
             (Err(why), _) => why,
-            (Ok(_), Some(first)) => format!("the next free cores are kept for job {first}"),
-            (Ok(home), _) if home == self.me.id => "it is its turn".into(),
-            (Ok(home), _) => format!("{} is to start it", context.peers.name_of(home)),
+            (Ok(_), Some(first)) => format!("the next free cores are reserved for job {first}"),
+            (Ok(home), _) if home == self.me.id => "about to start".into(),
+            (Ok(home), _) => format!("about to start on {}", context.peers.name_of(home)),
         }
     }
 
-    /// Where the body of a process is, as far as its home has told.
+    /// Returns the node on which a process runs, according to its home's last report.
     fn place_of(&self, context: &Context<'_>, home: NodeId, pid: u32) -> String {
         if home == self.me.id {
             return context.programs.residence(pid);
@@ -288,13 +289,13 @@ fn command(job: &Job, one: Option<u32>, in_full: bool) -> String {
     if in_full {
         return view::shorten(&words.join(" "));
     }
-    // Arguments can hold secrets.
+    // Show only the program name, because arguments can contain secrets.
     let first = words.first().and_then(|word| word.split_whitespace().next()).unwrap_or_default();
     view::shorten(first.rsplit('/').next().unwrap_or(first))
 }
 
-/// Nodes that a row names; an answer with all rows must fit a frame.
+/// Maximum number of nodes named in a row, so that a reply with all rows fits in a frame.
 const NODES_NAMED_MAX: usize = 8;
 
-/// Jobs that a note names.
+/// Maximum number of jobs named in a note.
 const JOBS_NAMED_MAX: usize = 5;

@@ -1,4 +1,4 @@
-//! Which of the waiting tasks this node takes.
+//! Decides which waiting tasks this node claims.
 
 use std::cmp::Reverse;
 
@@ -11,25 +11,25 @@ use crate::agent::protocol::NodeSample;
 use jobs::room::{self, Program, Room, Size};
 use machine::proc::unix_ms;
 
-/// The first job of which nothing runs since it finds too few free cores.
+/// The first job in the queue that has no running task because too few cores are free.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QueueHead {
-    /// Its place in the queue.
+    /// The job's position in the queue order.
     place: (Reverse<u8>, u64),
-    /// Cores are kept for it.
+    /// Whether cores are currently reserved for the job.
     is_kept: bool,
 }
 
 impl QueueHead {
-    /// The job for which cores are kept from one behind it.
+    /// Returns the ID of this head job if `job` is behind it and must leave the reserved cores free.
     pub(super) fn kept_from(self, job: &Job) -> Option<u64> {
         (self.place < job.place() && self.is_kept).then_some(self.place.1)
     }
 }
 
 impl Jobs {
-    /// Takes every task that may start, has this node as its home, and finds room. Two nodes that want one do no harm: the
-    /// queue gives it to the first.
+    /// Claims every startable task that fits and is placed on this node. If two nodes claim the same task, the queue
+    /// assigns it to the first.
     pub(super) fn take(&mut self, context: &Context<'_>, agreed: &ClusterState) {
         self.line = None;
         let ready = agreed.queue.ready();
@@ -41,11 +41,11 @@ impl Jobs {
         for (job, count) in ready {
             for (task, attempt) in job.waiting().take(usize::try_from(count).unwrap_or(usize::MAX)) {
                 if let Some(own) = self.own.get_mut(&task).filter(|own| own.busy || own.obstacle.is_some()) {
-                    // Maybe with the end of its last attempt: then this one is looked at next.
+                    // The previous attempt may still be finishing; reconcile this one afterwards.
                     own.news = true;
                     continue;
                 }
-                // What others take has its room here, too: it goes first if it matters more.
+                // Also account for the tasks that other nodes will claim, so that higher-priority jobs go first.
                 let Ok(home) = room::take(&job.spec, &mut rooms) else {
                     if self.line.is_none()
                         && job.active_count() == 0
@@ -66,8 +66,8 @@ impl Jobs {
         }
     }
 
-    /// The cores that it needs may never be free, if somebody has them who waits for this very job. So others have their
-    /// turn after a while, and then it again, at all nodes at the same time.
+    /// Makes `job` the queue head and reserves cores for it, but only in alternate periods, which are the same on all
+    /// nodes. The cores might otherwise never become free, if they are held by a task that waits for this very job.
     fn stand_in_line(&mut self, job: &Job, rooms: &mut [Room]) {
         let is_kept = (unix_ms().saturating_sub(job.at_unix_ms) / KEEP_MS).is_multiple_of(2);
         if is_kept {
@@ -76,7 +76,7 @@ impl Jobs {
         self.line = Some(QueueHead { place: job.place(), is_kept });
     }
 
-    /// The nodes, without the room that tasks take.
+    /// Returns the capacity of every node, minus what its tasks occupy.
     pub(super) fn rooms(&self, context: &Context<'_>, agreed: &ClusterState) -> Vec<Room> {
         let own = Room::new(self.me.id, &self.me.name, true, Some(size(&context.sample)));
         let others = context.peers.members.iter().map(|member| {
@@ -104,7 +104,7 @@ impl Jobs {
     }
 }
 
-/// What a node has for jobs.
+/// Returns the resources that a node offers to jobs.
 fn size(sample: &NodeSample) -> Size {
     Size {
         cores: sample.cpus,
@@ -115,8 +115,8 @@ fn size(sample: &NodeSample) -> Size {
     }
 }
 
-/// For so long cores are kept for a job, and then for as long they are not.
+/// Length of the alternating periods in which cores are and are not reserved for the queue head.
 const KEEP_MS: u64 = 600_000;
 
-/// Tasks that are taken in one go; the rest follows when these are agreed.
+/// Maximum number of tasks claimed in one pass. The rest follow once these are committed.
 const TAKEN_AT_ONCE_MAX: usize = 64;

@@ -1,4 +1,4 @@
-//! Sums over the process trees of the tasks whose home this node is, and which jobs cannot leave it.
+//! Sums the resource usage of this home's tasks over their process trees, and finds the jobs that cannot migrate.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
@@ -17,21 +17,23 @@ use crate::agent::programs::Programs;
 use crate::agent::programs::care::Reading;
 use crate::agent::programs::runs::Attempt;
 
-/// The result of the last update.
+/// Resource usage of this home's tasks, as of the last update.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Usage {
     pub(in crate::agent) tasks: Vec<TaskUsage>,
-    /// Jobs whose tasks cannot leave this node, with the reason. A job stays here between its tasks.
+    /// Jobs whose tasks cannot leave this node, with the reason. An entry persists between a job's tasks.
     pub(in crate::agent) immobile: BTreeMap<u64, String>,
-    /// For each job's run: its number of processes, and the CPU time of the orphans that its parent had reaped, in ticks.
+    /// For each job's run: its process count, and the CPU time of the orphans that its parent process has reaped, in
+    /// ticks.
     reaped: HashMap<Mark, (usize, u64)>,
-    /// The part of each job's run that is at guests.
+    /// The part of each job's run that is away from home.
     pub(super) away: HashMap<Mark, Away>,
     updates: u32,
 }
 
 impl Usage {
-    /// Recomputes everything from the latest readings. `balances` says whether this node moves processes by load.
+    /// Recomputes all usage from the latest readings. `balancing_enabled` is whether this node migrates processes
+    /// automatically.
     pub(super) fn update(
         &mut self,
         programs: &Programs,
@@ -84,7 +86,8 @@ impl Usage {
         self.immobile.retain(|job, _| state.queue.job(*job).is_some_and(|job| !job.is_over()));
     }
 
-    /// Reads the job's parent when the tree has changed, and, while it is active, now and then for orphans that no scan has seen.
+    /// Returns the CPU time that the job's parent process has reaped. Rereads it when the process count changes and,
+    /// while the tree is active, periodically to catch orphans that no scan has seen.
     fn reaped_ticks(&mut self, mark: Mark, attempt: &Attempt, processes: usize, is_active: bool) -> u64 {
         let Some((pid, start_ticks)) = attempt.subreaper else { return 0 };
         let (count, ticks) = self.reaped.entry(mark).or_default();
@@ -97,7 +100,8 @@ impl Usage {
     }
 }
 
-/// Returns a process's share of the memory at home, or `None` while it may be counting much of its parent's.
+/// Returns a process's share of the memory at home, or `None` for a large forked process whose sharing with its parent
+/// has not been measured.
 fn share_bytes(programs: &Programs, process: &proc::Process) -> Option<u64> {
     let is_fork =
         programs.care.seen(process.parent).is_some_and(|parent| parent.process.comm == process.comm);
@@ -107,14 +111,14 @@ fn share_bytes(programs: &Programs, process: &proc::Process) -> Option<u64> {
     }
 }
 
-/// The part of a process tree that is at guests.
+/// The part of a process tree that runs on guests.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Away {
     pub(super) pids: HashSet<u32>,
     bytes: u64,
-    /// A guest has not reported its part yet.
+    /// Whether a guest has not reported its part yet.
     is_partial: bool,
-    /// Memory that the processes that have returned home would share if they had never left.
+    /// Memory that the processes that have come home would still share if they had never left.
     copied_bytes: u64,
 }
 
@@ -151,19 +155,19 @@ impl Away {
 }
 
 enum Mobility {
-    /// Every process that computes at home is held there.
+    /// Every CPU-bound process at home is unable to migrate; this is the reason for one of them.
     Held(String),
-    /// A process has computed for a while and nothing holds it.
+    /// A process has been CPU-bound for a while and can migrate.
     Free,
 }
 
-/// Returns `None` while the task's processes give no evidence.
+/// Determines whether a task can migrate. Returns `None` while its processes give no evidence either way.
 fn mobility(programs: &Programs, pids: &[u32], balances: bool) -> Option<Mobility> {
     let readings = pids.iter().filter_map(|pid| programs.care.seen(*pid));
     let mut reason = None;
     for process in readings.filter(|seen| seen.busy_looks >= BUSY_LOOKS_MIN).map(|seen| &seen.process) {
         let pinned = || programs.is_process_pinned(process.pid).then(|| "it is pinned".to_owned());
-        let unbalanced = || (!balances).then(|| "that node moves nothing by load".to_owned());
+        let unbalanced = || (!balances).then(|| "automatic load balancing is off on that node".to_owned());
         match programs.hold(process.pid).or_else(pinned).or_else(unbalanced) {
             Some(hold) => reason = Some(format!("{}: {hold}", process.comm)),
             None => {
@@ -176,9 +180,9 @@ fn mobility(programs: &Programs, pids: &[u32], balances: bool) -> Option<Mobilit
     reason.map(Mobility::Held)
 }
 
-/// Returns the nodes of a tree's processes, those with most of its CPU use first.
+/// Returns the nodes on which a tree's processes run, those with the most CPU-bound processes first.
 fn nodes(programs: &Programs, peers: &Peers, pids: &[u32]) -> Vec<NodeNumber> {
-    // Per node: processes that compute, and whether the first process is there.
+    // Score per node: the number of CPU-bound processes, and whether the first process is there.
     let mut scores: BTreeMap<NodeId, (u32, bool)> = BTreeMap::new();
     let first = pids.iter().min_by_key(|pid| programs.care.get(**pid).map(|cared| cared.start_ticks));
     for pid in pids {
@@ -215,10 +219,11 @@ impl Jobs {
     }
 }
 
-/// Consecutive readings, a second apart, in which a process must want a core to count as computing.
+/// Number of consecutive readings, a second apart, in which a process must demand a core to count as CPU-bound.
 const BUSY_LOOKS_MIN: u32 = 2;
 
-/// A younger process may not have opened yet what will hold it.
+/// Minimum age for a process to count as movable. A younger one may not yet have opened a resource that prevents
+/// migration.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
 /// Below this size a forked process is counted in full until it has been inspected.
@@ -226,5 +231,5 @@ const UNMEASURED_BYTES_MAX: u64 = 8 << 20;
 
 const COMPUTING_PERCENT: f32 = 2.0;
 
-/// Updates between two readings of a job's parent.
+/// Number of updates between two readings of a job's parent process.
 const PARENT_EVERY: u32 = 8;

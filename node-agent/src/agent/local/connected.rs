@@ -1,7 +1,7 @@
-//! The process at the other end of the agent's socket.
+//! Identifies the process at the other end of the agent's socket.
 //!
-//! A connection outlives the process that made it, if that has handed it to a child. Then nobody can tell what limits the
-//! child is to have, and the number may belong to another process.
+//! A connection can outlive the process that opened it, if a child has inherited it. The child's resource limits are
+//! then unknown, and the PID may have been reused.
 
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -12,28 +12,28 @@ use nix::sys::socket::{getsockopt, sockopt::PeerPidfd};
 
 use jobs::limits;
 
-/// Who has connected.
+/// The process that opened a client connection.
 #[derive(Debug)]
 pub(super) struct Connected {
-    /// In the agent's pid namespace, and a descriptor by which this process is told from any later one; `None` if it has no
-    /// pid there or has ended.
+    /// PID in the agent's PID namespace, and a pidfd that guards against PID reuse; `None` if the process is not
+    /// visible there or has exited.
     process: Option<(u32, OwnedFd)>,
 }
 
 impl Connected {
-    /// Of a connection that has just been accepted.
+    /// Identifies the peer process of a newly accepted connection.
     pub(super) fn of(stream: &impl AsFd, pid: Option<i32>) -> Connected {
         let pid = pid.and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid > 0);
         let process = pid.and_then(|pid| match getsockopt(stream, PeerPidfd) {
             Ok(process) => Some((pid, process)),
-            // Before Linux 6.5 the kernel only says the number.
+            // Before Linux 6.5 there is no `SO_PEERPIDFD`, so open a pidfd from the PID.
             Err(Errno::ENOPROTOOPT) => Some((pid, pidfd::open(pid).ok()?)),
             Err(_) => None,
         });
         Connected { process }
     }
 
-    /// Its pid, as long as it is its own.
+    /// Returns the PID, or `None` once the process has been reaped.
     pub(super) fn pid(&self) -> Option<u32> {
         let (pid, process) = self.process.as_ref()?;
         let is_there =
@@ -41,10 +41,10 @@ impl Connected {
         is_there.then_some(*pid)
     }
 
-    /// Its resource limits; `None` if nobody can tell them any more.
+    /// Returns the process's resource limits, or `None` if they can no longer be read.
     pub(super) fn limits(&self) -> Option<Vec<ResourceLimit>> {
         let limits = limits::of(self.pid()?);
-        // Read before it ended, and not from another one after it.
+        // Check again that the process exists, so that the limits are not those of a process that reused its PID.
         self.pid().filter(|_| !limits.is_empty())?;
         Some(limits)
     }
@@ -75,7 +75,7 @@ mod tests {
         assert!(client.limits().is_some());
         drop(child.stdin.take());
         child.stdout.take().unwrap().read_to_end(&mut Vec::new()).unwrap();
-        // As long as nobody has buried it, its number is its own, and so are its limits.
+        // Until the process is reaped, its PID cannot be reused and its limits are still its own.
         assert_eq!(client.pid(), Some(child.id()));
         child.wait().unwrap();
         assert_eq!((client.pid(), client.limits()), (None, None));

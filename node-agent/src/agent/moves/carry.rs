@@ -1,4 +1,4 @@
-//! Carries out what movers decide.
+//! Drives the movers, and executes the actions that they request.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::api::{MoveRequest, Response};
 use crate::mover::{self, Action, Order, Outcome, Refusal};
 
 impl Agent {
-    /// Begins a move, or says why not.
+    /// Starts a move that a client requested, or replies with the reason why it cannot start.
     pub(in crate::agent) fn begin_move(&mut self, caller: Caller, request: &MoveRequest, reply: Reply) {
         self.hear_of_homecomings();
         match self.check_move(caller, request) {
@@ -27,7 +27,7 @@ impl Agent {
                 self.start_move(&process, order, request.wait, Some(reply), None);
             }
             Ok(None) => {
-                // Like any move by hand, this keeps the process where the user wants it.
+                // Like any manual move, this pins the process where the user wants it.
                 if let Some(seen) = self.programs.care.seen(request.pid).filter(|_| !request.dry_run) {
                     let first = self.programs.own_process(self.programs.first_of(&seen.process));
                     self.programs.pin(&first, true);
@@ -39,7 +39,7 @@ impl Agent {
         }
     }
 
-    /// Whether a process may move, as the caller wants it; `None` if it is there already.
+    /// Checks whether the requested move is allowed. Returns `None` if the process is already on the target.
     pub(in crate::agent) fn check_move(
         &self,
         caller: Caller,
@@ -52,7 +52,7 @@ impl Agent {
         Ok(order.map(|order| (process, order)))
     }
 
-    /// Tells a mover what happened and does what it wants.
+    /// Passes an event to a mover, and executes the resulting actions.
     pub(in crate::agent) fn on_move(&mut self, ticket: u64, event: mover::Event) {
         if matches!(event, mover::Event::WardenFound)
             && let Some(moving) = self.moves.under_way.get(&ticket)
@@ -75,14 +75,14 @@ impl Agent {
         self.perform(ticket, actions);
     }
 
-    /// Lets time pass for movers whose deadline is over.
+    /// Sends a tick to every mover, so that those past their deadline time out.
     pub(in crate::agent) fn tick_moves(&mut self) {
         for ticket in self.moves.tickets() {
             self.on_move(ticket, mover::Event::Tick);
         }
     }
 
-    /// Starts a move that somebody waits for, or one by load for this reason.
+    /// Starts a move: either a manual one with a client's `reply` channel, or an automatic one with a `reason`.
     pub(in crate::agent) fn start_move(
         &mut self,
         process: &Process,
@@ -111,7 +111,7 @@ impl Agent {
         let id = self.programs.own_process(first);
         let was_pinned = (reason.is_none() && !order.dry_run).then(|| self.programs.has_own_pin(&id));
         if was_pinned.is_some() {
-            // Now: an agent that is started during the move does not know who wanted it.
+            // Pin now: an agent that restarts during the move would not know that a user requested it.
             self.programs.pin(&id, true);
         }
         let cause = Cause { command, first, user: process.uids[0], reply, wait, reason, was_pinned };
@@ -168,12 +168,12 @@ impl Agent {
                 Ok(PeerResponse::Accepted(accept)) => mover::Event::Placed(accept),
                 Ok(PeerResponse::Refused(refusals)) => mover::Event::Checked(refusals),
                 Ok(_) => {
-                    let reason = "it answered something else than was asked".into();
+                    let reason = "the node sent an unexpected reply".into();
                     mover::Event::Checked(vec![Refusal::Unreachable { reason }])
                 }
                 Err(refusal) => mover::Event::Checked(vec![refusal]),
             };
-            // Without an agent there is nobody to tell.
+            // Sending fails only if the agent is shutting down.
             let _ = events.send(Event::Move { ticket, event }).await;
         });
     }

@@ -1,4 +1,4 @@
-//! Whether a process may move, and where to.
+//! Checks whether a process may migrate to a given node.
 
 use machine::exit::{ExitCode, Failure};
 use machine::proc::Process;
@@ -12,11 +12,11 @@ use crate::api::{MoveRequest, Reason, Target};
 use crate::mover::Order;
 
 impl Moves {
-    /// What a mover is to do; `None` if the process is there already. `may_be_at` tells whether the job of the
-    /// process, if it has one, was submitted to be at that node.
+    /// Validates a move request and returns the mover's instructions, or `None` if the process is already on the
+    /// target. `may_run_on` returns whether the process's job, if it has one, allows a node.
     ///
     /// # Errors
-    /// Why it may not, or cannot, move there now.
+    /// Returns the reason if the process may not or cannot move there now.
     pub(super) fn check(
         &self,
         process: &Process,
@@ -37,13 +37,13 @@ impl Moves {
         let family = programs.families.of_home_pid(pid);
         if self.is_moving(first) || family.is_some_and(|family| family.status.moving) {
             let failure = Failure::new(ExitCode::Refused, what(), "busy: moving");
-            return Err(failure.next("wait until that move is done: homing ps -w"));
+            return Err(failure.next("wait until the current move has finished: homing ps -w"));
         }
         if to != home {
             access::check_not_homing(process, &nursery.program, &home)?;
             access::check_root(process, &home, nursery.allow_root)?;
             if !may_be_at(&to) {
-                let why = "its job was submitted not to be there";
+                let why = "its job was submitted with options that exclude that node";
                 return Err(Failure::new(ExitCode::Refused, what(), why));
             }
         }
@@ -54,7 +54,7 @@ impl Moves {
         if let Some(Reason { text, fix }) = nursery.obstacles.get().leaving.filter(|_| from == home) {
             return Err(Failure { code: ExitCode::Refused, what: what(), why: vec![text], next: fix });
         }
-        // A warden that is still there after a return has its ports already.
+        // A warden that is still running after the family came home already has its UDP ports.
         if from == home
             && let Err(error) = nursery.port_shares.claim(process.uids[0])
             && !nursery.home_socket(first.0, first.1).exists()

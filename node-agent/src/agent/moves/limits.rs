@@ -1,4 +1,4 @@
-//! Compares a family with the [limits](Limits) of a node before that is asked to take it.
+//! Checks a family against a node's [limits](Limits) before the node is asked to accept it.
 
 use std::path::Path;
 
@@ -11,12 +11,12 @@ use crate::agent::peers::{Peers, facts};
 use crate::mover::Refusal;
 use crate::mover::limits::{Limits, has_large_rseq};
 
-/// Returns the limits that a node published when it was met.
+/// Returns the limits that a node published when it connected.
 pub(in crate::agent) fn known(peers: &Peers, id: NodeId) -> Limits {
     peers.get(id).map_or_else(Limits::default, |peer| Limits::published(&peer.facts))
 }
 
-/// Asks the home warden at this socket for the requirements of its family, as far as one of the nodes restricts them.
+/// Asks the home warden on `socket` for its family's requirements, unless none of `nodes` restricts them.
 pub(in crate::agent) async fn requirements(socket: &Path, nodes: &[Limits]) -> Requirements {
     if !nodes.iter().any(|limits| limits.restrict_kernel()) {
         return Requirements::default();
@@ -25,7 +25,8 @@ pub(in crate::agent) async fn requirements(socket: &Path, nodes: &[Limits]) -> R
     nursery::requirements(socket, with_rseq).await
 }
 
-/// Returns why a node cannot hold a family. It is asked again before a refusal, since the limit may have been raised.
+/// Returns the reasons why a node cannot host a family. Before refusing, it refetches the limits, which may have been
+/// raised.
 pub(in crate::agent) async fn check(
     connection: &Connection,
     known: Limits,

@@ -1,4 +1,5 @@
-//! The moves of this node's programs that are under way: each is a [`Mover`] and one task that talks to the home warden.
+//! The migrations of this home's programs that are in progress. Each has a [`Mover`] and a task that communicates with
+//! the home warden.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,14 +18,14 @@ mod carry;
 mod check;
 pub(super) mod limits;
 
-/// All of them, by the ticket that each has for as long as it lasts.
+/// All moves in progress, keyed by a ticket that identifies each for its duration.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
     under_way: BTreeMap<u64, Moving>,
     last_ticket: u64,
 }
 
-/// One of them.
+/// One move in progress.
 #[derive(Debug)]
 struct Moving {
     mover: Mover,
@@ -33,45 +34,45 @@ struct Moving {
     progress: MoveInProgress,
 }
 
-/// What is moved, and who wants it.
+/// The family that is being moved, and who requested the move.
 #[derive(Debug)]
 struct Cause {
     command: String,
-    /// The family's first process: its pid and start time.
+    /// PID and start time of the family's first process.
     first: (u32, u64),
-    /// Whose process was asked for.
+    /// UID of the process at the time of the request.
     user: u32,
     reply: Option<Reply>,
     wait: bool,
-    /// Of a move that nobody asked for: why it is made.
+    /// For an automatic move, the reason for it.
     reason: Option<String>,
-    /// Of a move by hand: whether the family had to stay where it was.
+    /// For a manual move, whether the family was pinned before.
     was_pinned: Option<bool>,
 }
 
 impl Moves {
-    /// Whether none is under way.
+    /// Returns whether no move is in progress.
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         self.under_way.is_empty()
     }
 
-    /// Whether the family is moving that began with the process of this pid and start time.
+    /// Returns whether the family whose first process has this PID and start time is moving.
     pub(super) fn is_moving(&self, first: (u32, u64)) -> bool {
         self.under_way.values().any(|moving| moving.cause.first == first)
     }
 
-    /// Whether a move of the process with this pid was asked for.
+    /// Returns whether a move in progress was requested for the process with this PID.
     pub(super) fn is_asked_for(&self, pid: u32) -> bool {
         self.under_way.values().any(|moving| moving.progress.process.pid == pid)
     }
 
-    /// How far each of them is.
+    /// Returns the progress of every move.
     pub(super) fn progress(&self) -> Vec<MoveInProgress> {
         self.under_way.values().map(|moving| moving.progress.clone()).collect()
     }
 
-    /// When the first of them is to hear that time has passed.
+    /// Returns the earliest deadline of all movers.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         self.under_way.values().map(|moving| moving.mover.deadline()).min()
     }
@@ -96,7 +97,7 @@ impl Moves {
         (self.last_ticket, actions)
     }
 
-    /// Tells a mover what happened; what it wants done.
+    /// Passes an event to a mover, and returns the actions that it requests.
     fn step(&mut self, ticket: u64, now: Duration, event: mover::Event, allow_root: bool) -> Vec<Action> {
         let Some(moving) = self.under_way.get_mut(&ticket) else { return Vec::new() };
         let event = if allow_root { event } else { of_same_user(event, moving.cause.user) };
@@ -105,7 +106,7 @@ impl Moves {
 }
 
 impl Moving {
-    /// Opens the way to its home warden, and returns what is said on it.
+    /// Creates the command channel to the home warden's task, and returns its receiver.
     fn open(&mut self) -> mpsc::Receiver<ToWarden> {
         let (to_warden, commands) = mpsc::channel(COMMANDS_MAX);
         self.to_warden = Some(to_warden);
@@ -113,7 +114,7 @@ impl Moving {
     }
 
     fn tell(&self, message: ToWarden) {
-        // A conversation that is over reports that itself.
+        // If the task has ended, it reports that itself.
         let _ = self.to_warden.as_ref().map(|warden| warden.try_send(message));
     }
 
@@ -125,20 +126,21 @@ impl Moving {
     }
 }
 
-/// A process can have become another user's between the question whether it may move and its warden's look at it.
+/// Turns an offer into a refusal if the process has changed its UID between the permission check and the warden's
+/// inspection.
 fn of_same_user(event: mover::Event, user: u32) -> mover::Event {
     match event {
         mover::Event::WardenSaid(FromWarden::Offer(offer)) if offer.needs.uid != user => {
-            let why = "it has become a program of another user since this move was asked for";
+            let why = "the process has changed to another user since the move was requested";
             mover::Event::WardenSaid(FromWarden::Refused(vec![why.into()]))
         }
         event => event,
     }
 }
 
-/// Sends a response to a client that may be gone.
+/// Sends a response to a client, which may have disconnected.
 pub(super) fn answer(reply: &Reply, response: Response) {
-    // A client that is gone or reads nothing loses its answer; the event log has it.
+    // A client that has disconnected or does not read loses the response; the event log still has the outcome.
     let _ = reply.try_send(response);
 }
 
@@ -146,7 +148,7 @@ pub(super) fn one_line(failure: &Failure) -> String {
     format!("{}: {}", failure.what, failure.why.join("; "))
 }
 
-/// A mover has at most three things to say.
+/// Capacity of the command channel. A mover sends at most three commands.
 const COMMANDS_MAX: usize = 4;
 
 #[cfg(test)]

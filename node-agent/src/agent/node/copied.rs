@@ -1,5 +1,5 @@
-//! An agent that hears that its disk is a copy: it makes sure, says so on its own screen and ends, before anything that
-//! belongs to the machine that it was copied from is touched.
+//! Handles a report that this machine's disk is a clone. The agent verifies it, prints an error and exits, before it
+//! touches anything that belongs to the original machine.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,56 +20,57 @@ use crate::agent::peers::newcomers::COPY;
 use crate::agent::protocol::{Hello, Machine, PeerRequest, PeerResponse};
 use crate::agent::{AgentError, Event, peers};
 
-/// Where the node lives by what others say, if that is elsewhere.
+/// Whether peers report that this node is running on another machine, and at which address.
 #[derive(Debug, Default)]
 pub(in crate::agent) enum Copied {
-    /// Nobody says so.
+    /// No peer has reported a clone.
     #[default]
     No,
-    /// It was said, and is to be looked into.
+    /// A peer has reported the original at this address, which has yet to be probed.
     Said(SocketAddr),
-    /// It was said, and nobody was found there, or not yet.
+    /// The address is being probed, or the probe found nothing.
     Unclear(SocketAddr),
 }
 
 impl Node {
-    /// Takes in why a member, which is called `who`, has hung up.
+    /// Checks whether the reason with which member `peer_name` closed a connection reports this machine as a clone.
     pub(in crate::agent) fn hear_of_copy(&mut self, who: &str, reason: &str) -> Option<Notice> {
         let addr = reason.strip_prefix(COPY)?.parse().ok()?;
         let is_news = matches!(self.copied, Copied::No);
         self.copied = Copied::Said(addr);
         is_news.then(|| {
             let text = format!(
-                "{who} says that {} lives at {addr}, and that this machine is a copy of it: {NEXT}",
+                "{who} reports that {} is running at {addr}, and that this machine is a copy of it: {NEXT}",
                 self.me.name
             );
             (EventLevel::Error, text)
         })
     }
 
-    /// Where the node lives by what was said since this was asked last: a word alone ends no agent, so somebody has to look.
+    /// Returns a newly reported address of the original, which must be probed: a peer's report alone does not stop the
+    /// agent.
     pub(in crate::agent) fn original_to_look_for(&mut self) -> Option<SocketAddr> {
         let Copied::Said(addr) = self.copied else { return None };
         self.copied = Copied::Unclear(addr);
         Some(addr)
     }
 
-    /// Whoever leaves under the identity of another machine would expel that.
+    /// Fails if this machine may be a clone, because leaving under the shared identity would expel the original.
     ///
     /// # Errors
-    /// `Refused` if this machine may be a copy.
+    /// `Refused` if this machine may be a clone.
     pub(in crate::agent) fn may_speak(&self, what: &str) -> Result<(), Failure> {
         let (Copied::Said(addr) | Copied::Unclear(addr)) = self.copied else { return Ok(()) };
-        let why = format!("{} lives at {addr}, and this machine is a copy of it", self.me.name);
+        let why = format!("{} is running at {addr}, and this machine is a copy of it", self.me.name);
         Err(Failure::new(ExitCode::Refused, what, why).next(NEXT))
     }
 }
 
-/// Looks, before anybody else hears of this agent, whether its node still lives where it was: others would take it for a
-/// restart, and end what the node has with them.
+/// Checks whether the node is still running at its previous address, before this agent contacts any peer. Peers would
+/// mistake a clone for a restart, and kill the processes that they share with the node.
 ///
 /// # Errors
-/// [`AgentError::Copy`].
+/// [`AgentError::ClonedDisk`] if another machine replies there with this node's identity.
 pub(in crate::agent) async fn check_former_address(
     endpoint: &AgentEndpoint,
     former: SocketAddr,
@@ -84,7 +85,7 @@ pub(in crate::agent) async fn check_former_address(
     }
 }
 
-/// Has an [`Event::Copied`] tell if the node is really there.
+/// Probes `addr` in the background, and sends [`Event::CloneConfirmed`] if the node is really running there.
 pub(in crate::agent) fn look_for_original(
     endpoint: &Arc<AgentEndpoint>,
     addr: SocketAddr,
@@ -94,13 +95,13 @@ pub(in crate::agent) fn look_for_original(
     let endpoint = Arc::clone(endpoint);
     tokio::spawn(async move {
         if answers_elsewhere(&endpoint, addr, &me).await {
-            // Without an agent there is nobody to tell.
+            // Sending fails only if the agent is shutting down.
             let _ = events.send(Event::Copied(addr)).await;
         }
     });
 }
 
-/// Tells whoever has this node's own key which machine this is, and nothing else.
+/// Serves a peer that has this node's own key, reporting only which machine this is.
 pub(in crate::agent) fn meet_oneself(
     connection: &Connection,
     me: NodeId,
@@ -112,26 +113,27 @@ pub(in crate::agent) fn meet_oneself(
     tokio::spawn(timeout(MEETING_MAX, meeting));
 }
 
-/// Whether another machine answers under this node's identity.
+/// Returns whether another machine replies at `addr` with this node's identity.
 async fn answers_elsewhere(endpoint: &AgentEndpoint, addr: SocketAddr, me: &Hello) -> bool {
     let Ok(connection) = endpoint.connect(addr, Some(me.member.id)).await else { return false };
     match peers::ask(&connection, &PeerRequest::Hello(me.clone())).await {
         Ok(PeerResponse::Hello(other)) => is_another(&me.machine, &other.machine),
-        // An agent of an earlier version hangs up on its own key, which this one does not.
+        // Agents of older versions close a connection that presents their own key. This agent does not, so it is
+        // another machine.
         _ => connection.end().is_some(),
     }
 }
 
-/// By a router's detour the way may lead back here.
+/// Returns whether the reply came from another machine; a router may have forwarded the probe back to this one.
 fn is_another(own: &Machine, other: &Machine) -> bool {
     own != other
 }
 
-/// What to do about a copied disk.
+/// Advice for the user of a machine with a cloned disk.
 pub(crate) const NEXT: &str =
-    "to make a node of its own of this machine: homing leave --force, then join anew";
+    "to make this machine a separate node: homing leave --force, then join again";
 
-/// Whoever lives answers sooner.
+/// Timeout for probing the previous address; a running agent replies sooner.
 const FORMER_MAX: Duration = Duration::from_secs(3);
 
 const MEETING_MAX: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! What this node is, and where others find it.
+//! This node's identity and addresses.
 
 use machine::config::Dirs;
 
@@ -11,21 +11,21 @@ use reach::Reach;
 pub(super) mod copied;
 pub(super) mod reach;
 
-/// This node as it knows itself.
+/// The local node's description of itself.
 #[derive(Debug)]
 pub(super) struct Node {
-    /// The name of its cluster.
+    /// Name of the cluster.
     pub(super) cluster: String,
-    /// As the others know it.
+    /// This node's ID, name and address, as other members know them.
     pub(super) me: Member,
-    /// Its directories.
+    /// The node's state and runtime directories.
     pub(super) dirs: Dirs,
-    /// Where it runs.
+    /// Boot and network namespace in which the agent runs.
     pub(super) machine: Machine,
-    /// The same as others are told of it.
+    /// Description of this machine that is sent to peers for clone detection.
     pub(super) presence: Presence,
-    /// Where it is reached.
+    /// The addresses on which the node listens and that it advertises.
     pub(super) reach: Reach,
-    /// Whether its disk is a copy of another node's.
+    /// Whether this machine is suspected to be a clone of another.
     pub(super) copied: Copied,
 }

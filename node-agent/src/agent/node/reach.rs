@@ -1,5 +1,5 @@
-//! Where this node is reached: what its agent listens at, what it tells the others, and what it does when the machine has
-//! another address.
+//! This node's network addresses: the one on which its agent listens, the one that it advertises, and what happens when
+//! the machine's address changes.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,11 +17,11 @@ use super::Node;
 use crate::agent::log::Notice;
 use crate::agent::{AgentError, local};
 
-/// How this node is reached.
+/// The configured addresses of this node, and whether the machine still has them.
 #[derive(Debug)]
 pub(in crate::agent) struct Reach {
     node: NodeFile,
-    /// The machine does not have the address at the moment.
+    /// Whether the machine currently lacks the configured address.
     is_lost: bool,
     looked: Instant,
 }
@@ -31,7 +31,7 @@ impl Reach {
         Reach { node, is_lost: false, looked: Instant::now() }
     }
 
-    /// Where it may be reached besides.
+    /// Returns further addresses at which the node may be reachable, besides the advertised one.
     pub(in crate::agent) fn others(&self) -> Vec<SocketAddr> {
         let (told, port) = (self.node.told(), self.node.listen.port());
         let all = if self.node.everywhere { address::outside() } else { vec![self.node.listen.ip()] };
@@ -39,7 +39,7 @@ impl Reach {
     }
 }
 
-/// Takes over what the command line says, and what the machine has become since the last start.
+/// Updates the saved addresses from the command line, and from address changes since the last start.
 pub(in crate::agent) fn renew(
     node: &mut NodeFile,
     listen: Option<SocketAddr>,
@@ -58,8 +58,8 @@ pub(in crate::agent) fn renew(
     }
 }
 
-/// Opens both of the agent's doors. A machine may get its address later than its agent starts; it is waited for, and
-/// meanwhile no agent answers here.
+/// Binds the agent's local socket and its UDP endpoint. If the machine does not have its IP address yet, waits for it,
+/// and keeps the local socket closed until then.
 pub(in crate::agent) async fn open(
     node: &NodeFile,
     socket: &Path,
@@ -69,7 +69,7 @@ pub(in crate::agent) async fn open(
     loop {
         let door = local::bind(socket).await?;
         let bound = match (node.everywhere, node.listen.port()) {
-            // One socket of IPv6 is there for both, where the kernel has IPv6.
+            // One IPv6 socket serves both address families, if the kernel supports IPv6.
             (true, port) => bind((Ipv6Addr::UNSPECIFIED, port).into()).or_else(|error| match error {
                 EndpointError::Bind { ref source, .. } if source.kind() != ErrorKind::AddrInUse => {
                     bind((Ipv4Addr::UNSPECIFIED, port).into())
@@ -84,13 +84,13 @@ pub(in crate::agent) async fn open(
             Err(source) => return Err(AgentError::Listen { addr: node.listen, source }),
         }
         drop(door);
-        // The next agent also removes a socket that nobody serves.
+        // A failure is harmless, because the next bind also removes a stale socket.
         let _ = std::fs::remove_file(socket);
         if told.is_none_or(|told| told.elapsed() >= TELL_AGAIN) {
             told = Some(Instant::now());
             let (name, ip) = (&node.name, node.listen.ip());
             tracing::warn!(
-                "this machine does not have the address {ip} yet; {name} waits for it. If it has another one now: homing agent --listen IP"
+                "this machine does not have the address {ip} yet; {name} is waiting for it. If the address has changed: homing agent --listen IP"
             );
         }
         sleep(LOOK).await;
@@ -98,8 +98,8 @@ pub(in crate::agent) async fn open(
 }
 
 impl Node {
-    /// Notices that the machine has lost the address that others know, or has another one. `towards` is where one of them is.
-    /// Returns what there is to tell, and the address from which this node goes on, if it is another one.
+    /// Detects that the machine has lost or changed its advertised address. `towards` returns the address of a peer, to
+    /// choose the route. Returns a notice for the event log, and the node's new address if it has changed.
     pub(in crate::agent) fn look_after_address(
         &mut self,
         towards: impl FnOnce() -> Option<IpAddr>,
@@ -114,7 +114,7 @@ impl Node {
             && self.reach.node.everywhere
             && let Ok(next) = address::own(towards())
         {
-            let text = format!("{name} has another address: {next}");
+            let text = format!("{name} has a new address: {next}");
             self.move_to(next);
             return Some(((EventLevel::Warning, text), Some(next)));
         }
@@ -125,8 +125,8 @@ impl Node {
             true => (
                 EventLevel::Error,
                 format!(
-                    "{name} has lost its address {ip}, and the others cannot reach it; if it has another one now, start its \
-                     agent with --listen IP"
+                    "{name} has lost its address {ip}, and other nodes cannot reach it; if the \
+                     address has changed, restart its agent with --listen IP"
                 ),
             ),
             false => (EventLevel::Info, format!("{name} has its address {ip} again")),
@@ -138,19 +138,19 @@ impl Node {
         let former = self.me.addr;
         self.reach.node.listen.set_ip(ip);
         if let Err(error) = write_json(&self.dirs.node_file(), &self.reach.node) {
-            tracing::warn!("the new address is not remembered over a restart: {error}");
+            tracing::warn!("cannot save the new address; it will be lost if the agent restarts: {error}");
         }
         self.me.addr = self.reach.node.told();
         self.presence.addr = self.me.addr;
-        tracing::info!("{former} is {} from now on", self.me.addr);
+        tracing::info!("this node's address has changed from {former} to {}", self.me.addr);
     }
 }
 
-/// Between two looks at the machine's addresses.
+/// Interval between checks of the machine's addresses.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// Between two lines about an address that does not come.
+/// Interval between warnings about a missing address.
 const TELL_AGAIN: Duration = Duration::from_secs(60);
 
-/// Addresses that are told besides the first.
+/// Maximum number of additional addresses that are advertised.
 const OTHERS_MAX: usize = 4;

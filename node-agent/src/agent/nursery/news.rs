@@ -1,4 +1,4 @@
-//! What wardens leave in files for whoever is the agent by then.
+//! Reports that wardens leave in files, so that they survive a restart of the agent.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,24 +10,24 @@ use wardens::control::CpuTime;
 
 use super::Nursery;
 
-/// A program that needed its home.
+/// A program that migrated home on its own because it needed something that works only there.
 #[derive(Debug)]
 pub(in crate::agent) struct Homecoming {
     pub(in crate::agent) pid: u32,
-    /// Its short name.
+    /// Command name, without arguments.
     pub(in crate::agent) command: String,
-    /// What it has come for.
+    /// The operation that required it to come home.
     pub(in crate::agent) what: String,
 }
 
 impl Nursery {
-    /// What has befallen families since the last look, with the pid of the first process. Each is told once, also if no
-    /// agent was there at the time.
+    /// Returns the families that were lost since the last call, as the PID of the first process and the reason. Each
+    /// loss is returned once, even if no agent was running when it happened.
     #[must_use]
     pub(in crate::agent) fn losses(&self) -> Vec<(u32, String)> {
         let take = |path: PathBuf| {
             let (pid, start_ticks) = process_of(&path)?;
-            // Whoever waits for it reads the reason first.
+            // Keep the file while the process exists: a process that waits for it reads the reason first.
             if proc::process(pid).is_some_and(|process| process.start_ticks == start_ticks) {
                 return None;
             }
@@ -54,7 +54,8 @@ impl Nursery {
         self.files(CPU_TIME_FILE).filter_map(read).collect()
     }
 
-    /// Programs that have come home by themselves since the last look. Each is told once, as above.
+    /// Returns the programs that came home on their own since the last call. Each is returned once, even if no agent
+    /// was running at the time.
     #[must_use]
     pub(in crate::agent) fn homecomings(&self) -> Vec<Homecoming> {
         let take = |path: PathBuf| {
@@ -67,7 +68,7 @@ impl Nursery {
     }
 }
 
-/// The pid and the start time of the process whose home warden has this file.
+/// Parses the PID and start time of a process from the name of one of its home warden's files.
 fn process_of(file: &Path) -> Option<(u32, u64)> {
     let mut name = file.file_stem()?.to_str()?.split('-').skip(1);
     Some((name.next()?.parse().ok()?, name.next()?.parse().ok()?))

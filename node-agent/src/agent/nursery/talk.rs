@@ -1,4 +1,4 @@
-//! Conversations with wardens over their sockets.
+//! The agent's client for the control sockets of wardens.
 
 use std::io;
 use std::path::Path;
@@ -20,35 +20,35 @@ pub(in crate::agent) struct Conversation {
 }
 
 impl Conversation {
-    /// Connects.
+    /// Connects to a warden's control socket.
     ///
     /// # Errors
-    /// When nobody listens.
+    /// If no warden is listening on the socket.
     pub(in crate::agent) async fn connect(socket: &Path) -> io::Result<Conversation> {
         let (reader, writer) = UnixStream::connect(socket).await?.into_split();
         Ok(Conversation { reader: Reader::new(reader), writer: Writer::new(writer) })
     }
 
-    /// Asks.
+    /// Sends a request to the warden.
     ///
     /// # Errors
-    /// When the warden is gone.
+    /// If the warden has closed the connection.
     pub(in crate::agent) async fn tell(&mut self, message: &ToWarden) -> Result<(), WardenError> {
         self.writer.send(message, &[]).await.map_err(WardenError::Talk)
     }
 
-    /// The next word of the warden.
+    /// Receives the next message from the warden.
     ///
     /// # Errors
-    /// When the warden is gone or says what nobody understands.
+    /// If the warden has closed the connection or its message cannot be decoded.
     pub(in crate::agent) async fn hear(&mut self) -> Result<FromWarden, WardenError> {
         let said = self.reader.recv().await.map_err(WardenError::Talk)?;
         said.map(|(said, _)| said).ok_or(WardenError::Closed)
     }
 }
 
-/// Connects to a warden and waits for a first word of it; nothing if there is none, or one that is just ending: its
-/// socket still takes connections when it has looked for callers for the last time.
+/// Connects to a warden and waits for its first reply. Returns `None` if there is no warden or it is exiting: the
+/// socket of an exiting warden still queues connections after its last `accept`.
 pub(super) async fn greet(socket: &Path, deadline: Instant) -> Result<Option<Conversation>, WardenError> {
     let Ok(mut conversation) = Conversation::connect(socket).await else { return Ok(None) };
     let greeting = async {
@@ -62,15 +62,16 @@ pub(super) async fn greet(socket: &Path, deadline: Instant) -> Result<Option<Con
     }
 }
 
-/// True if a warden listens there: the next one of a process has the socket of the last one.
+/// Returns whether a warden is listening on `socket`. A new warden for a process reuses the socket path of the previous
+/// one.
 pub(in crate::agent) fn is_served(socket: &Path) -> bool {
     std::os::unix::net::UnixStream::connect(socket).is_ok()
 }
 
-/// Asks a warden how its family is.
+/// Requests the status of a warden's family.
 ///
 /// # Errors
-/// [`WardenError::Gone`] if nobody listens any more; others if it is there but gives no status in time.
+/// [`WardenError::Gone`] if the warden no longer listens; another error if it listens but returns no status in time.
 pub(in crate::agent) async fn status(socket: &Path) -> Result<WardenStatus, WardenError> {
     match ask(socket, &ToWarden::Status).await? {
         FromWarden::Status(status) => Ok(status),
@@ -78,7 +79,7 @@ pub(in crate::agent) async fn status(socket: &Path) -> Result<WardenStatus, Ward
     }
 }
 
-/// Asks a guest warden with which nodes its family has direct ways; none if it does not say.
+/// Asks a guest warden which nodes its family has direct channels to. Returns an empty list if it does not reply.
 pub(in crate::agent) async fn partners(socket: &Path) -> Vec<(String, f64)> {
     match ask(socket, &ToWarden::Partners).await {
         Ok(FromWarden::Partners(partners)) => partners,
@@ -86,7 +87,7 @@ pub(in crate::agent) async fn partners(socket: &Path) -> Vec<(String, f64)> {
     }
 }
 
-/// Asks a home warden what its family requires of a kernel; nothing if it does not say.
+/// Asks a home warden which kernel features its family requires. Returns no requirements if it does not reply.
 pub(in crate::agent) async fn requirements(socket: &Path, with_rseq: bool) -> Requirements {
     match ask(socket, &ToWarden::Requirements { with_rseq }).await {
         Ok(FromWarden::Requirements(requirements)) => requirements,
@@ -94,10 +95,10 @@ pub(in crate::agent) async fn requirements(socket: &Path, with_rseq: bool) -> Re
     }
 }
 
-/// Tells a warden of something that happened elsewhere.
+/// Notifies a warden of an event that happened elsewhere.
 ///
 /// # Errors
-/// As [`status`].
+/// The same errors as [`status`].
 pub(in crate::agent) async fn tell(socket: &Path, word: &ToWarden) -> Result<(), WardenError> {
     ask(socket, word).await.map(drop)
 }
@@ -116,45 +117,45 @@ async fn ask(socket: &Path, question: &ToWarden) -> Result<FromWarden, WardenErr
     timeout_at(Instant::now() + STATUS_MAX, exchange).await.unwrap_or(Err(WardenError::Late))
 }
 
-/// A warden that cannot be used.
+/// A failure to start a warden or to communicate with it.
 #[derive(Debug, Error)]
 pub(in crate::agent) enum WardenError {
-    /// The process could not be started.
-    #[error("cannot start it")]
+    /// The warden process could not be spawned.
+    #[error("cannot start the warden")]
     Start(#[source] io::Error),
-    /// It was not started.
+    /// The warden was not started because the user's share of UDP ports is used up.
     #[error(transparent)]
     NoUdpPorts(#[from] super::NoUdpPorts),
-    /// It started and ended.
-    #[error("it ended: {0}")]
+    /// The warden exited prematurely, with this message.
+    #[error("the warden exited: {0}")]
     Ended(String),
-    /// It is not there in time.
-    #[error("it gave no answer in time")]
+    /// The warden did not start or reply before the deadline.
+    #[error("the warden did not reply in time")]
     Late,
-    /// Nobody listens at its socket.
-    #[error("it is gone")]
+    /// No process is listening on the warden's socket.
+    #[error("the warden is no longer running")]
     Gone,
-    /// Its socket cannot be used.
-    #[error("cannot connect to it")]
+    /// Connecting to the warden's socket failed for another reason.
+    #[error("cannot connect to the warden")]
     Connect(#[source] io::Error),
-    /// The conversation broke.
-    #[error("cannot talk to it")]
+    /// Sending or receiving a message failed.
+    #[error("cannot communicate with the warden")]
     Talk(#[source] FrameError),
-    /// It closed the conversation.
-    #[error("it closed the connection")]
+    /// The warden closed the connection.
+    #[error("the warden closed the connection")]
     Closed,
-    /// It answered something else.
-    #[error("it answered something else than was asked")]
+    /// The reply does not match the request.
+    #[error("the warden sent an unexpected reply")]
     Nonsense,
 }
 
 impl WardenError {
-    /// In one line, with causes.
+    /// Formats the error and its causes on one line.
     #[must_use]
     pub(in crate::agent) fn line(&self) -> String {
         chain(self)
     }
 }
 
-/// A status must be there before the next one is asked for.
+/// Timeout for a request to a warden. It is shorter than the interval at which the agent polls the status.
 const STATUS_MAX: Duration = Duration::from_millis(900);

@@ -1,4 +1,4 @@
-//! Wardens that are shell scripts: how their agent bears with them.
+//! Tests of how the agent handles misbehaving wardens, which are simulated by shell scripts.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -8,7 +8,7 @@ use wardens::control::Needs;
 
 use super::*;
 
-/// A nursery whose wardens are this shell script.
+/// Returns a supervisor that runs `script` in place of a warden.
 fn nursery(dir: &Path, script: &str) -> Nursery {
     let program = dir.join("homing");
     fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
@@ -50,10 +50,10 @@ async fn a_warden_that_ends_is_quoted() {
     let dir = tempfile::tempdir().unwrap();
     let nursery = nursery(dir.path(), "echo first >&2; echo no memory >&2; exit 1");
     let error = nursery.home_warden(7, 5, soon()).await.unwrap_err();
-    assert_eq!(error.line(), "it ended: no memory");
+    assert_eq!(error.line(), "the warden exited: no memory");
     let error = nursery.guest_warden(&offer(), soon()).await.unwrap_err();
-    assert_eq!(error.line(), "it ended: no memory");
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "only the script is left");
+    assert_eq!(error.line(), "the warden exited: no memory");
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "only the script should remain in the directory");
 }
 
 #[tokio::test]
@@ -63,7 +63,7 @@ async fn a_warden_that_hangs_is_ended_in_time() {
     let at_once = || Instant::now() + Duration::from_millis(300);
     assert!(matches!(nursery.guest_warden(&offer(), at_once()).await, Err(WardenError::Late)));
     let pid = fs::read_to_string(dir.path().join("homing.pid")).unwrap();
-    assert!(!Path::new("/proc").join(pid.trim()).exists(), "it is gone");
+    assert!(!Path::new("/proc").join(pid.trim()).exists(), "the hung warden should have been killed");
     assert!(matches!(nursery.home_warden(7, 5, at_once()).await, Err(WardenError::Late)));
     assert!(nursery.sockets().is_empty());
 }
@@ -85,7 +85,7 @@ async fn a_warden_that_thinks_nobody_needs_it_is_started_again() {
     let dir = tempfile::tempdir().unwrap();
     let script = "[ -e $0.once ] && { echo again >&2; exit 1; }; touch $0.once; exit 0";
     let error = nursery(dir.path(), script).home_warden(7, 5, soon()).await.unwrap_err();
-    assert_eq!(error.line(), "it ended: again");
+    assert_eq!(error.line(), "the warden exited: again");
 }
 
 #[tokio::test]
@@ -96,7 +96,7 @@ async fn what_a_dead_warden_has_left_stays_while_the_next_one_starts() {
     drop(tokio::net::UnixListener::bind(&socket).unwrap());
     let birth = nursery.births.read().await;
     nursery.sweep(&socket);
-    assert!(socket.exists(), "it may be the next one's by now");
+    assert!(socket.exists(), "the socket may already belong to the new warden");
     drop(birth);
     nursery.sweep(&socket);
     assert!(!socket.exists());

@@ -5,7 +5,7 @@ use machine::proc::user_name;
 use machine::shares::{Claim, Exceeded, Shares};
 use thiserror::Error;
 
-/// Counts the ports of the wardens that this agent has started.
+/// Per-user count of the UDP ports used by the wardens that this agent has started.
 #[derive(Debug)]
 pub(in crate::agent) struct UdpPorts(Shares);
 
@@ -20,9 +20,9 @@ pub(in crate::agent) struct NoUdpPorts {
 }
 
 impl NoUdpPorts {
-    /// What the user can do about it.
+    /// Advice that is shown to the user with this error.
     pub(in crate::agent) const FIX: &str =
-        "wait until one of them has ended, or give the agent a larger range with --ports";
+        "wait until one of these families has exited, or give the agent a larger range with --ports";
 }
 
 impl UdpPorts {
@@ -30,7 +30,7 @@ impl UdpPorts {
         UdpPorts(Shares::new(range.0.len() as u64, u64::MAX))
     }
 
-    /// Claims the ports of one warden.
+    /// Claims the UDP ports for one warden from the share of user `uid`.
     pub(in crate::agent) fn claim(&self, uid: u32) -> Result<Claim, NoUdpPorts> {
         let refusal =
             |Exceeded { held, .. }| NoUdpPorts { user: user_name(uid), families: held / PER_WARDEN };
@@ -38,7 +38,7 @@ impl UdpPorts {
     }
 }
 
-/// One for calls and one for memory.
+/// UDP ports per warden: one for system calls and one for memory transfers.
 const PER_WARDEN: u64 = 2;
 
 #[cfg(test)]

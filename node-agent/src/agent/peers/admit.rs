@@ -1,4 +1,4 @@
-//! Who comes in as a member, and who is refused.
+//! Admits or rejects new connections from other agents.
 
 use std::net::SocketAddr;
 
@@ -33,7 +33,7 @@ impl Agent {
         self.receive((id, name), connection, dialled);
     }
 
-    /// Why somebody with the certificate of a member is not let in, if that is so.
+    /// Returns the reason for rejecting a peer despite its valid member certificate, if there is one.
     fn unwelcome(&self, id: NodeId, connection: &Connection) -> Option<&'static str> {
         if self.consensus.part.handle().state().borrow().membership.gone().contains(&id) {
             return Some(REMOVED);
@@ -41,7 +41,8 @@ impl Agent {
         self.credentials.is_of_former_authority(connection).then_some(FORMER)
     }
 
-    /// Takes a connection to a member: at once if nobody has ever been there under its identity.
+    /// Handles a new connection to a member. It is admitted immediately if no machine has used this identity before;
+    /// otherwise it is queued for an identity check.
     fn receive(&mut self, member: (NodeId, String), connection: &Connection, dialled: bool) {
         let (part, events) = (self.consensus.part.clone(), self.events.clone());
         let newcomer = Newcomer::new(member, connection, dialled, part, events);
@@ -57,12 +58,12 @@ impl Agent {
             peer.examined = peer.examined.saturating_sub(1);
             let reason = match newcomer.connection.end() {
                 Some(Closed::Peer { reason, .. }) => reason,
-                _ => "it does not say which machine it is".to_owned(),
+                _ => "the peer did not identify its machine".to_owned(),
             };
-            newcomer.connection.close(CODE_DONE, "no introduction");
+            newcomer.connection.close(CODE_DONE, "no machine identification received");
             self.hear_of_copy(id, &reason);
             match newcomer.dialled {
-                // Both sides have dialled.
+                // Both sides dialled at the same time, and the other connection is used.
                 true if reason == SECOND || self.peers.serial(id).is_some() => self.peers.gave_way(id),
                 true => self.on_unreachable(id, DialError::Other(reason)),
                 false => {}
@@ -70,7 +71,7 @@ impl Agent {
             return;
         };
         if let Some(reason) = self.unwelcome(id, &newcomer.connection) {
-            // The cluster has agreed on that while it was asked.
+            // The node was removed, or its CA was retired, during the identity check.
             newcomer.connection.close(CODE_DONE, reason);
             return self.peers.gave_way(id);
         }
@@ -79,20 +80,20 @@ impl Agent {
         if self.peers.serial(id) != former
             && known.as_ref().is_some_and(|known| known.machine != presence.machine)
         {
-            // Somebody else has come meanwhile, and was not asked.
+            // Another machine connected under this identity during the check, so the check must be repeated.
             return self.peers.ask_again(newcomer);
         }
         let peer = self.peers.entry(id);
         peer.examined = peer.examined.saturating_sub(1);
         let (living, reached) = living.map_or((None, None), |(living, reached)| (Some(living), reached));
         let verdict = judge(&presence, known.as_ref(), living.as_ref());
-        tracing::debug!("{name} at {} is judged {verdict:?}", presence.addr);
+        tracing::debug!("identity check of {name} at {}: {verdict:?}", presence.addr);
         match verdict {
             Verdict::Copy => {
                 let at = living.as_ref().map_or(presence.addr, |living| living.addr);
                 self.refuse_copy(&newcomer.connection, &name, at, &presence);
                 if newcomer.dialled {
-                    self.on_unreachable(id, DialError::Other(format!("a copy of {name} answers there")));
+                    self.on_unreachable(id, DialError::Other(format!("a copy of {name} answers at its address")));
                 }
                 if let Some(connection) = reached {
                     self.receive((id, name), &connection, true);
@@ -106,11 +107,13 @@ impl Agent {
                     self.refuse_copy(&connection, &name, presence.addr, copy);
                 }
             }
-            // What was only read from disk may be older than what the wardens here know.
+            // Skip this if the previous boot is known only from disk: that record may be older than the state of the
+            // local wardens.
             Verdict::Restarted if self.peers.entry(id).machine.is_some() => self.on_node_restarted(&name),
             Verdict::Successor => {
                 let text = format!(
-                    "{name} is back at {}, perhaps on another machine: what it had ends with its lease, or goes on",
+                    "{name} is back at {}, perhaps on another machine: its earlier families either \
+                     reconnect or end when their leases expire",
                     presence.addr
                 );
                 self.note(EventLevel::Warning, About::node(&name), text);
@@ -123,7 +126,7 @@ impl Agent {
         self.on_hello(id, hello);
     }
 
-    /// Speaks to it as to the member from now on.
+    /// Starts using the newcomer's connection as the connection to that member.
     fn admit(&mut self, newcomer: Newcomer) {
         let (id, name, connection) = (newcomer.id, newcomer.name.clone(), newcomer.connection.clone());
         if !self.peers.admit(newcomer, &self.events) {

@@ -1,4 +1,4 @@
-//! What other agents ask.
+//! Handles requests from other agents.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -74,7 +74,8 @@ impl Agent {
             }
             PeerRequest::Check(offer) => PeerResponse::Refused(self.check_offer(id, &offer)),
             PeerRequest::Place(mut offer) => {
-                // Its guest warden and this node's events name it by what is certified, whatever it calls itself.
+                // The guest warden and this node's events use the name in the home's certificate, not the one that the
+                // offer claims.
                 if let Some(name) = self.peers.get(id).and_then(|peer| peer.name.clone()) {
                     offer.home_name = name;
                 }
@@ -114,7 +115,7 @@ impl Agent {
                 return;
             }
         };
-        // The peer may be gone; then nobody waits for the answer.
+        // Sending fails only if the peer has disconnected and no longer waits for the reply.
         let _ = reply.send(response);
     }
 

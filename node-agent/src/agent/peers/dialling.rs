@@ -1,4 +1,4 @@
-//! Dialling another node, and hanging up where both sides have.
+//! Dials other nodes, and closes the duplicate connection when both sides have dialled.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -15,9 +15,9 @@ use super::exchange::ASK_MAX;
 /// Why a member could not be reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::agent) enum DialError {
-    /// It speaks no version that this node speaks.
+    /// The member supports none of this node's protocol versions.
     Version(String),
-    /// Something else.
+    /// Any other failure, with its description.
     Other(String),
 }
 
@@ -37,9 +37,9 @@ impl From<EndpointError> for DialError {
     }
 }
 
-/// Ends a connection that is one too many, once whatever was asked on it has its answer.
+/// Closes a duplicate connection after its pending requests have had time to complete.
 pub(super) fn hang_up(connection: Connection, seconds: Arc<()>) {
-    // The peer's own handle, and this one.
+    // Two references are not waiting duplicates: the one in `Peer` and this one.
     if Arc::strong_count(&seconds) > SECONDS_MAX + 2 {
         return connection.close(CODE_DONE, SECOND);
     }
@@ -50,7 +50,7 @@ pub(super) fn hang_up(connection: Connection, seconds: Arc<()>) {
     });
 }
 
-/// Dials a node where it may be, one address after the other; the last one is given all the time there is.
+/// Dials a node's candidate addresses in order. Only the last one gets the full connection timeout.
 pub(super) async fn dial_one_of(
     endpoint: &AgentEndpoint,
     mut ways: Vec<SocketAddr>,
@@ -69,11 +69,11 @@ pub(super) async fn dial_one_of(
     endpoint.connect(addr, Some(id)).await.map_err(|error| first_error.unwrap_or(error))
 }
 
-/// What the side hears whose connection is one too many.
+/// Close reason for a duplicate connection. Peers compare this text, so it must not change.
 pub(in crate::agent) const SECOND: &str = "there is another connection of this pair";
 
-/// Connections of a pair that may wait for their end: a member could make any number.
+/// Maximum number of duplicate connections per peer that wait to be closed. Without it, a member could open any number.
 const SECONDS_MAX: usize = 4;
 
-/// For an address that is not the last one to be tried.
+/// Connection timeout for every candidate address but the last.
 const WAY_MAX: Duration = Duration::from_millis(1500);

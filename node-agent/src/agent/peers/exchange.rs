@@ -1,4 +1,4 @@
-//! One question and one answer on a stream of its own, from agent to agent.
+//! RPC between agents: each request and its response use a stream of their own.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use crate::agent::Event;
 use crate::agent::protocol::{PeerRequest, PeerResponse};
 use crate::mover::Refusal;
 
-/// Asks another agent.
+/// Sends a request to another agent and returns its response.
 ///
 /// # Errors
-/// A refusal that says why there is no answer.
+/// [`Refusal::Unreachable`], with the reason why no response arrived.
 pub(in crate::agent) async fn ask(
     connection: &Connection,
     request: &PeerRequest,
@@ -32,15 +32,15 @@ pub(in crate::agent) async fn ask(
     };
     let reason = match timeout(ASK_MAX, exchange).await {
         Ok(Ok(Some((response, _)))) => return Ok(response),
-        Ok(Ok(None)) => Text::from("it closed the stream"),
+        Ok(Ok(None)) => Text::from("the peer closed the stream"),
         Ok(Err(error)) => chain(&error).into(),
-        Err(_) => format!("no answer for {} s", ASK_MAX.as_secs()).into(),
+        Err(_) => format!("no reply within {} s", ASK_MAX.as_secs()).into(),
     };
     Err(Refusal::Unreachable { reason })
 }
 
-/// Reads what the other agent asks on this connection, until it is over. Before the gate opens it learns who is here, and
-/// everything else waits.
+/// Serves the other agent's requests until the connection closes. Until `gate` opens, only `Hello` and `Capabilities`
+/// requests are answered; all others wait.
 pub(in crate::agent) async fn serve(
     connection: Connection,
     id: NodeId,
@@ -81,16 +81,17 @@ pub(in crate::agent) async fn serve(
             }
         });
     }
-    // It can be over before it was let in, and nobody else would notice.
+    // The connection can close before it is admitted, so wait for the admission: nothing else would report the close.
     let serial = gate.wait_for(Option::is_some).await.ok().and_then(|serial| *serial);
     if let Some(serial) = serial {
-        // Without an agent there is nobody to tell.
+        // Sending fails only if the agent is shutting down.
         let _ = events.send(Event::PeerClosed { id, serial }).await;
     }
 }
 
-/// Questions of one member that are taken in at once: each may be as long as a message, and a member can begin a thousand.
+/// Maximum number of requests that are read from one member at a time. Each can have the maximum message size, and a
+/// member can open a thousand streams.
 const READ_AT_ONCE_MAX: usize = 32;
 
-/// An answer may include the start of a warden.
+/// Timeout for a request to another agent, which may have to start a warden before it replies.
 pub(super) const ASK_MAX: Duration = Duration::from_secs(5);

@@ -1,5 +1,5 @@
-//! What a node tells others about itself. A node of a version that does not have the question resets its stream, and is one
-//! without facts.
+//! The capabilities that nodes advertise to each other. A node whose version lacks this request resets the stream and
+//! is treated as having no capabilities.
 
 use transport::endpoint::Connection;
 use transport::{Facts, NodeId};
@@ -7,7 +7,7 @@ use transport::{Facts, NodeId};
 use crate::agent::peers::{self, Peers};
 use crate::agent::protocol::{PeerRequest, PeerResponse};
 
-/// Asks a node for its facts; none if it does not answer.
+/// Requests a node's capabilities. Returns an empty set if it does not reply.
 pub(in crate::agent) async fn ask(connection: &Connection) -> Facts {
     match peers::ask(connection, &PeerRequest::Facts).await {
         Ok(PeerResponse::Facts(facts)) => facts,
@@ -16,7 +16,8 @@ pub(in crate::agent) async fn ask(connection: &Connection) -> Facts {
 }
 
 impl Peers {
-    /// Whether a node has told this fact as true, as it does for each newer question that it knows.
+    /// Returns whether a node has advertised this capability as true. Nodes do so for each newer request type that they
+    /// support.
     pub(in crate::agent) fn affirms(&self, id: NodeId, fact: &str) -> bool {
         self.get(id).is_some_and(|peer| peer.facts.get(fact) == Some(true))
     }

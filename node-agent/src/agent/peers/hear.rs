@@ -1,4 +1,4 @@
-//! What a member tells in datagrams: loads, and who lives.
+//! Receives a member's datagrams: load gossip and SWIM failure detection.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,12 @@ use transport::endpoint::Connection;
 use crate::agent::Event;
 use crate::agent::balance::News;
 
-/// Reads the datagrams of a member, until its connection is over.
+/// Reads a member's datagrams until its connection closes.
 pub(in crate::agent) async fn hear(connection: Connection, id: NodeId, events: mpsc::Sender<Event>) {
     let mut last_gossip: Option<Instant> = None;
     let (mut second, mut watch) = (Instant::now(), 0);
     while let Some(bytes) = connection.datagram().await {
-        // Nobody has so much to tell.
+        // Rate limit: a well-behaved member never sends this much.
         if Datagram::is_meant_by(&bytes) {
             if second.elapsed() >= Duration::from_secs(1) {
                 (second, watch) = (Instant::now(), 0);
@@ -39,13 +39,13 @@ pub(in crate::agent) async fn hear(connection: Connection, id: NodeId, events: m
                     return;
                 }
             }
-            Ok((sender, _)) => tracing::debug!("{id} speaks as {sender}"),
-            Err(reason) => tracing::debug!("{id}: {reason}"),
+            Ok((sender, _)) => tracing::debug!("dropping a datagram from {id} that claims to be from node {sender}"),
+            Err(reason) => tracing::debug!("dropping an invalid datagram from {id}: {reason}"),
         }
     }
 }
 
-/// Who says that he sent it, and what came.
+/// Decodes a datagram into its claimed sender and the event for the agent.
 fn read(bytes: &[u8]) -> Result<(NodeNumber, Event), String> {
     if Datagram::is_meant_by(bytes) {
         let datagram = Datagram::decode(bytes).map_err(|error| error.to_string())?;
@@ -55,8 +55,8 @@ fn read(bytes: &[u8]) -> Result<(NodeNumber, Event), String> {
     Ok((NodeNumber(message.sender), Event::Balance(News::Gossip { message })))
 }
 
-/// Of one member's messages of load, those that come sooner after the last one are not read.
+/// Minimum interval between the load gossip messages of one member. Earlier ones are dropped.
 const GOSSIP_SPACING: Duration = Duration::from_millis(50);
 
-/// Of one member's other datagrams, so many are read in a second.
+/// Maximum number of SWIM datagrams that are accepted from one member per second.
 const WATCH_MAX: u32 = 64;

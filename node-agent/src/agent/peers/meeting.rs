@@ -1,4 +1,4 @@
-//! What this node and the others tell each other of themselves, and whom they know.
+//! Peer discovery: nodes exchange their identities, capabilities and member lists.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -44,28 +44,29 @@ impl Agent {
                 REMOVED => {
                     let me = &self.node.me.name;
                     format!(
-                        "{name} says that {me} was removed from the cluster; to join anew: homing leave --force"
+                        "{name} reports that {me} was removed from the cluster; to join again, first \
+                         run: homing leave --force"
                     )
                 }
-                "" => format!("{name} is no longer connected; its wardens and ours go on"),
-                reason => format!("{name} is no longer connected ({reason}); its wardens and ours go on"),
+                "" => format!("{name} is no longer connected; wardens on both nodes keep running"),
+                reason => format!("{name} is no longer connected ({reason}); wardens on both nodes keep running"),
             };
             self.note(EventLevel::Warning, About::node(&name), text);
         }
     }
 
-    /// Tells a peer who is here and whom this node knows.
+    /// Exchanges `Hello` messages with a peer, fetches its capabilities and sends it the latest report.
     pub(in crate::agent) fn greet(&self, id: NodeId, connection: Connection) {
         let (hello, events) = (self.hello(), self.events.clone());
         let report = self.reporter.report.clone().bounded();
         tokio::spawn(async move {
             if let Ok(PeerResponse::Hello(hello)) = ask(&connection, &PeerRequest::Hello(hello)).await {
-                // Without an agent there is nobody to tell.
+                // Sending fails only if the agent is shutting down.
                 let _ = events.send(Event::PeerGreeted { id, hello }).await;
             }
             let facts = facts::ask(&connection).await;
             let _ = events.send(Event::PeerFacts { id, facts }).await;
-            // So that the peer has not to wait for the next second.
+            // Send the report now, so that the peer need not wait for the next periodic one.
             let _ = ask(&connection, &PeerRequest::Report(Box::new(report))).await;
         });
     }
@@ -76,7 +77,7 @@ impl Agent {
         Hello { member: self.node.me.clone(), machine: self.node.machine.clone(), members, signs }
     }
 
-    /// What others may ask about this node.
+    /// Returns the capabilities that this node advertises.
     pub(in crate::agent) fn own_facts(&self) -> Facts {
         let facts = self.node.presence.tell(Limits::own().publish(Facts::default()));
         facts
@@ -91,14 +92,14 @@ impl Agent {
     pub(in crate::agent) fn on_hello(&mut self, id: NodeId, hello: Hello) {
         let peer = self.peers.entry(id);
         if peer.machine.as_ref().is_some_and(|known| *known != hello.machine) {
-            // It was on its way when another one took the place.
+            // Stale message: it was in flight when another machine took over this identity.
             return;
         }
         if hello.member.id != id || peer.name.as_ref() != Some(&hello.member.name) {
-            tracing::warn!("{id} introduced itself as {} {}", hello.member.id, hello.member.name);
+            tracing::warn!("ignoring hello from {id}: it claims to be {} {}, which does not match its certificate", hello.member.id, hello.member.name);
             return;
         }
-        // Only servers hold the authority.
+        // Only Raft servers hold the CA key.
         let agreed = self.consensus.state();
         let nodes = agreed.membership.nodes();
         let may_sign = nodes.is_empty() || nodes.get(&id).is_some_and(|node| node.role == Role::Server);
@@ -107,7 +108,8 @@ impl Agent {
         peer.machine = Some(hello.machine.clone());
         let presence = Presence::of(hello.machine, hello.member.addr, &peer.facts);
         self.peers.remember_presence(id, presence);
-        // Where a node is, it says itself, and so does the cluster. Others may have old news of it, or newer ones.
+        // A node's address comes from the node itself or from the replicated state. Addresses from third parties may be
+        // older or newer, so they are only candidates.
         let members = hello.members.into_iter().take(MEMBERS_MAX);
         let (known, unknown): (Vec<Member>, Vec<Member>) =
             members.partition(|member| self.peers.members.get(member.id).is_some());
@@ -132,7 +134,7 @@ impl Agent {
         self.peers.look_back(id, &self.events);
     }
 
-    /// Takes in members, and tells the others if there was news.
+    /// Adds or updates members. If anything changed, saves the list and sends it to all peers.
     pub(in crate::agent) fn learn(&mut self, members: impl IntoIterator<Item = Member>) {
         let mut news = false;
         let agreed = self.consensus.state();
@@ -151,18 +153,18 @@ impl Agent {
 
     pub(in crate::agent) fn save_members(&self) {
         if let Err(error) = self.peers.members.save(&self.node.dirs.members_file()) {
-            tracing::warn!("members are not remembered over a restart: {error}");
+            tracing::warn!("cannot save the member list, so it will be lost on restart: {error}");
         }
     }
 
-    /// Takes over who belongs to the cluster and who does not. Without a majority the list on disk stays good.
+    /// Applies the membership in the replicated state. Without a quorum, the list on disk remains in effect.
     pub(in crate::agent) fn on_agreed(&mut self) {
         let state = self.consensus.state();
         let nodes = state.membership.nodes();
         let members = nodes
             .iter()
             .filter_map(|(id, node)| Some(Member { id: *id, name: node.name.clone(), addr: node.addr? }))
-            // Whoever is connected has said himself where he is.
+            // A connected node has reported its own address, which takes precedence.
             .filter(|member| !self.peers.get(member.id).is_some_and(Peer::has_greeted));
         let members: Vec<Member> = members.collect();
         self.learn(members);
@@ -186,14 +188,14 @@ impl Agent {
         self.ask_jobs(Jobs::tend);
     }
 
-    /// Takes in why a member has hung up.
+    /// Checks whether a member closed the connection because it considers this node a copy, and logs that.
     pub(super) fn hear_of_copy(&mut self, from: NodeId, reason: &str) {
         let who = self.peers.members.get(from).map_or("a node", |member| &member.name);
         let notice = self.node.hear_of_copy(who, reason);
         self.tell(notice);
     }
 
-    /// Notices that the machine has lost its address, and goes on from another one if there is one.
+    /// Detects that the machine has lost its IP address, and switches to another one if possible.
     pub(in crate::agent) fn look_after_address(&mut self) {
         let peers = &self.peers;
         let towards = || peers.connections().next().map(|(_, connection)| connection.remote_address().ip());
@@ -201,31 +203,33 @@ impl Agent {
         self.tell([notice]);
         let Some(ip) = moved else { return };
         self.programs.nursery.set_ip(ip);
-        // Those who have dialled this node know it by the former one; it dials them from here.
+        // Peers that dialled this node know only the old address. Close their connections, so that this node redials
+        // them from the new one.
         let (dialled, others): (Vec<_>, Vec<_>) =
             self.peers.lines_by_side().partition(|(_, _, dialled)| *dialled);
         others
             .into_iter()
-            .for_each(|(_, connection, _)| connection.close(CODE_DONE, "it has another address now"));
+            .for_each(|(_, connection, _)| connection.close(CODE_DONE, "the node's address has changed"));
         for (id, connection, _) in dialled {
             self.greet(id, connection);
         }
         self.consensus.tell_address(&self.node.me, &self.events);
     }
 
-    /// A member reaches this node and is not reached from here.
+    /// Warns that a member can reach this node but is unreachable at its advertised address.
     pub(in crate::agent) fn on_one_way(&mut self, id: NodeId, told: SocketAddr, from: IpAddr) {
         let Some(member) = self.peers.members.get(id) else { return };
         let (name, ports) = (member.name.clone(), self.programs.nursery.ports.to_string());
         let text = format!(
-            "{name} says that it is at {told}, where nobody answers, and speaks from {from}: it can have no guests. If \
-             a router is between, have it forward UDP {} and {ports}, and there: homing agent --announce {from}",
+            "{name} says that it is at {told}, but that address does not answer and its packets come \
+             from {from}: it cannot host guest processes. If it is behind a router, forward UDP {} \
+             and {ports}, and run on {name}: homing agent --announce {from}",
             told.port()
         );
         self.note(EventLevel::Warning, About::node(&name), text);
     }
 
-    /// Answers somebody who has yet to show which machine he is.
+    /// Replies to a peer whose machine has not passed the identity check yet.
     pub(in crate::agent) fn on_stranger_asked(
         &self,
         request: &PeerRequest,
@@ -235,13 +239,13 @@ impl Agent {
             PeerRequest::Facts => PeerResponse::Facts(self.own_facts()),
             _ => PeerResponse::Hello(self.hello()),
         };
-        // He may be gone; then nobody waits for the answer.
+        // Sending fails only if the peer has disconnected and no longer waits for the reply.
         let _ = reply.send(response);
     }
 }
 
-/// Whom a member names besides himself. That counts as long as nothing is known here of what the cluster has agreed on; from
-/// then on only its nodes do, under their agreed names.
+/// Validates a member that a peer has listed in its `Hello`. Any member is accepted while this node has no replicated
+/// membership. After that, only committed members are, under their committed names.
 fn vouched(agreed: &Membership, told: Member) -> Option<Member> {
     if agreed.nodes().is_empty() {
         return Some(told);
@@ -250,5 +254,5 @@ fn vouched(agreed: &Membership, told: Member) -> Option<Member> {
     Some(Member { name: node.name.clone(), ..told })
 }
 
-/// The name of a fact: where else a node may be reached.
+/// Name of the capability that lists a node's other addresses.
 const ADDRESSES: &str = "other addresses";

@@ -1,4 +1,4 @@
-//! The other agents: one connection per pair, dialled again whenever it is lost.
+//! Connections to the other agents: one per pair of nodes, redialled whenever it is lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,21 +35,21 @@ use newcomers::Newcomer;
 use peer::{BACKOFF_MIN, DIAL_LATER, Link};
 pub(super) use peer::{Peer, remember};
 
-/// Who belongs to the cluster besides this node, and how they are.
+/// The other members of the cluster and the state of the connections to them.
 #[derive(Debug)]
 pub(super) struct Peers {
     pub(super) members: Members,
     known: BTreeMap<NodeId, Peer>,
     last_serial: u64,
-    /// What is known of the members has changed since it was written down.
+    /// Whether `members` has changed since it was saved.
     pub(super) is_unsaved: bool,
-    /// The last one that was told of this node.
+    /// The last peer that was sent this node's report; the round robin continues after it.
     last_told: Option<NodeId>,
     me: NodeId,
     own_name: String,
-    /// Who of them lives, as far as all know together.
+    /// SWIM failure detector, which tracks the members that are alive.
     swim: Swim,
-    /// Who has to be asked which machine it is.
+    /// Connections that are queued for an identity check.
     newcomers: Vec<Newcomer>,
     /// The machines that were refused as copies of others.
     copies: Vec<Machine>,
@@ -71,22 +71,22 @@ impl Peers {
         }
     }
 
-    /// What is known of a node.
+    /// Returns the state of a peer.
     pub(super) fn get(&self, id: NodeId) -> Option<&Peer> {
         self.known.get(&id)
     }
 
-    /// What is known of a node, to be changed.
+    /// Returns the mutable state of a peer, creating it if needed.
     pub(super) fn entry(&mut self, id: NodeId) -> &mut Peer {
         let smaller = id < self.me;
         self.known.entry(id).or_insert_with(|| Peer::new(smaller))
     }
 
-    /// Takes a new connection; its serial number, and whether it is to be used.
+    /// Registers a new connection. Returns its serial number and whether it is now the active connection.
     ///
-    /// When both sides dialled at once, both keep the connection that the node of the smaller id dialled. Later the new
-    /// one wins: a node dials only if it has none, so the old one is of a former agent. On the other one nothing more is
-    /// asked, but what was asked is answered.
+    /// When both sides dial at the same time, both keep the connection that the node with the smaller ID dialled.
+    /// Otherwise the new connection wins: a node dials only if it has none, so the old one belongs to a previous agent.
+    /// No new requests are sent on the losing connection, but pending ones are answered.
     pub(super) fn connected(
         &mut self,
         (id, name): (NodeId, &str),
@@ -114,17 +114,18 @@ impl Peers {
         (serial, true)
     }
 
-    /// Notes the end of a connection; if it was the one in use, with what the peer said.
+    /// Records that a connection has closed. If it was the active one, returns the peer's close reason, which may be
+    /// empty.
     pub(super) fn closed(&mut self, id: NodeId, serial: u64) -> Option<String> {
         let smaller = id < self.me;
-        // One that was removed must not come back as somebody who is to be dialled.
+        // Do not create an entry: a removed node must not be dialled again.
         let peer = self.known.get_mut(&id)?;
         let link = peer.connection.take_if(|link| link.serial == serial)?;
-        // Were both to dial at once, each would close the other's connection, and again a millisecond later.
+        // Stagger the redial. If both sides dialled at once, each would close the other's connection, again and again.
         let first = if smaller { DIAL_LATER } else { Duration::ZERO };
         let mut pause = Duration::ZERO;
         if link.since.elapsed() < DIALLED_AT_ONCE {
-            // Whoever hangs up at once may do so for ever.
+            // Back off: a peer that closes the connection immediately may do so every time.
             (pause, peer.backoff) = (peer.backoff, (peer.backoff * 2).min(BACKOFF_MAX));
         } else {
             peer.backoff = BACKOFF_MIN;
@@ -136,7 +137,8 @@ impl Peers {
         }
     }
 
-    /// Notes that a node could not be reached; it is dialled again, less and less often. True if the reason is news.
+    /// Records a failed dial and schedules a retry with exponential backoff. Returns whether the error differs from the
+    /// last one.
     pub(super) fn unreachable(&mut self, id: NodeId, error: DialError) -> bool {
         let Some(peer) = self.known.get_mut(&id) else { return false };
         let news = peer.error.as_ref() != Some(&error);
@@ -147,24 +149,25 @@ impl Peers {
         news
     }
 
-    /// Notes that a connection that was dialled is not needed, since the other side has dialled, too.
+    /// Records that an outgoing connection is not needed because the peer has dialled too.
     pub(super) fn gave_way(&mut self, id: NodeId) {
         if let Some(peer) = self.known.get_mut(&id) {
             (peer.dialling, peer.dial_at) = (false, Instant::now() + peer.backoff);
         }
     }
 
-    /// Notes what a node says about itself, unless it was removed meanwhile.
+    /// Stores a node's capabilities, unless the node has been removed in the meantime.
     pub(super) fn told(&mut self, id: NodeId, facts: Facts) {
         if let Some(peer) = self.known.get_mut(&id) {
             peer.facts = facts;
         }
     }
 
-    /// Forgets a node that was removed from the cluster, and hangs up; true if it was known.
+    /// Forgets a node that was removed from the cluster and closes its connection. Returns whether it was a known
+    /// member.
     pub(super) fn forget(&mut self, id: NodeId) -> bool {
         if let Some(link) = self.known.remove(&id).and_then(|peer| peer.connection) {
-            // One that leaves by its own wish is just being told that it may.
+            // Delay the close: a node that asked to leave is still waiting for the reply.
             tokio::spawn(async move {
                 sleep(FAREWELL).await;
                 link.connection.close(CODE_DONE, REMOVED);
@@ -173,7 +176,8 @@ impl Peers {
         self.members.forget(id)
     }
 
-    /// Looks whether a member that speaks from elsewhere than it says is reached where it says.
+    /// If a member's packets come from an address that it does not advertise, checks whether its advertised address is
+    /// reachable.
     pub(in crate::agent) fn look_back(&mut self, id: NodeId, events: &mpsc::Sender<Event>) {
         let Ok(connection) = self.connection(id) else { return };
         let from = connection.remote_address().ip();
@@ -188,20 +192,20 @@ impl Peers {
         let events = events.clone();
         tokio::spawn(async move {
             if !join::answers(told).await {
-                // Without an agent there is nobody to tell.
+                // Sending fails only if the agent is shutting down.
                 let _ = events.send(Event::OneWay { id, told, from }).await;
             }
         });
     }
 
-    /// When [`Peers::dial`] has somebody to dial next.
+    /// Returns when [`Peers::dial`] should be called next.
     pub(super) fn next_dial(&self) -> Option<Instant> {
         let members = self.members.iter().filter_map(|member| self.known.get(&member.id));
         let waiting = members.filter(|peer| peer.connection.is_none() && !peer.dialling);
         waiting.map(|peer| peer.dial_at).min()
     }
 
-    /// Dials whoever is due.
+    /// Dials every disconnected member whose retry time has come.
     pub(super) fn dial(&mut self, endpoint: &Arc<AgentEndpoint>, events: &mpsc::Sender<Event>) {
         let now = Instant::now();
         for id in self.members.iter().map(|member| member.id).collect::<Vec<_>>() {
@@ -217,19 +221,19 @@ impl Peers {
                     Ok(connection) => Event::PeerConnected { connection, dialled: true },
                     Err(error) => Event::PeerUnreachable { id, error: error.into() },
                 };
-                // Without an agent there is nobody to tell.
+                // Sending fails only if the agent is shutting down.
                 let _ = events.send(event).await;
             });
         }
     }
 
-    /// All connections, each with whether this side has dialled.
+    /// Iterates over all connections, each with whether this node dialled it.
     pub(super) fn lines_by_side(&self) -> impl Iterator<Item = (NodeId, Connection, bool)> {
         let lines = self.known.iter().filter_map(|(id, peer)| Some((*id, peer.connection.as_ref()?)));
         lines.map(|(id, link)| (id, link.connection.clone(), link.dialled))
     }
 
-    /// The connection to a node, or why there is none.
+    /// Returns the connection to a node, or the reason why there is none.
     pub(super) fn connection(&self, id: NodeId) -> Result<Connection, Refusal> {
         let peer = self.known.get(&id);
         if let Some(link) = peer.and_then(|peer| peer.connection.as_ref()) {
@@ -238,21 +242,22 @@ impl Peers {
         Err(match peer.and_then(|peer| peer.error.clone()) {
             Some(DialError::Version(reason)) => Refusal::Version { reason: reason.into() },
             Some(DialError::Other(reason)) => Refusal::Unreachable { reason: reason.into() },
-            None => Refusal::Unreachable { reason: "it is not connected".into() },
+            None => Refusal::Unreachable { reason: "the node is not connected".into() },
         })
     }
 
-    /// The number of the connection to a node.
+    /// Returns the serial number of the active connection to a node.
     pub(super) fn serial(&self, id: NodeId) -> Option<u64> {
         self.known.get(&id)?.connection.as_ref().map(|link| link.serial)
     }
 
-    /// All connections.
+    /// Iterates over the active connections.
     pub(super) fn connections(&self) -> impl Iterator<Item = (NodeId, &Connection)> {
         self.known.iter().filter_map(|(id, peer)| Some((*id, &peer.connection.as_ref()?.connection)))
     }
 
-    /// Who is to hear of this node in this second: everybody in a small cluster, the next ones in a large one.
+    /// Returns the peers that receive this second's report: all of them in a small cluster, the next batch in
+    /// round-robin order in a large one.
     pub(super) fn next_in_turn(&mut self) -> Vec<(NodeId, Connection)> {
         let connected: Vec<NodeId> = self.connections().map(|(id, _)| id).collect();
         let turn = behind(&connected, self.last_told);
@@ -260,12 +265,12 @@ impl Peers {
         turn.into_iter().filter_map(|id| Some((id, self.connection(id).ok()?))).collect()
     }
 
-    /// How many seconds it takes until everybody's turn has come.
+    /// Returns how many seconds it takes to send a report to every peer.
     pub(super) fn turn_s(&self) -> u32 {
         u32::try_from(self.connections().count().div_ceil(TOLD_MAX)).unwrap_or(u32::MAX).max(1)
     }
 
-    /// The name of a node of this machine, by its network namespace.
+    /// Returns the name of the node that runs in this network namespace of the machine with this boot ID.
     pub(super) fn in_namespace(&self, boot_id: &str, network_namespace: u64) -> Option<String> {
         let is_it =
             |machine: &Machine| machine.boot_id == boot_id && machine.network_namespace == network_namespace;
@@ -274,24 +279,25 @@ impl Peers {
     }
 }
 
-/// The next [`TOLD_MAX`] behind the last one, in a ring.
+/// Returns up to [`REPORTS_PER_SECOND_MAX`] IDs that follow `last`, wrapping around.
 fn behind(ids: &[NodeId], last: Option<NodeId>) -> Vec<NodeId> {
     let (told, next) = ids.split_at(ids.partition_point(|id| Some(*id) <= last));
     next.iter().chain(told).take(TOLD_MAX).copied().collect()
 }
 
-/// Between the removal of a node and the end of its connection.
+/// Delay between the removal of a node and the closing of its connection.
 const FAREWELL: Duration = Duration::from_millis(500);
 
-/// What a node hears that does not belong to the cluster any more.
+/// Close reason that is sent to a removed node. Peers compare this text, so it must not change.
 pub(super) const REMOVED: &str = "this node was removed from the cluster";
 
-/// Peers that hear of a node in a second: it costs each node as much among a thousand as among two dozen.
+/// Maximum number of peers that are sent a report per second. It keeps the cost per node the same with a thousand nodes
+/// as with two dozen.
 const TOLD_MAX: usize = 24;
 
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-/// Two connections of a pair that are made within this time were dialled by both sides at once.
+/// Two connections between the same nodes that are made within this time count as a simultaneous dial.
 const DIALLED_AT_ONCE: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The nodes of the cluster by name, by id and by number, this one among them.
+//! Looks up the nodes of the cluster, including this one, by name, ID or number.
 
 use cluster::membership::node_number;
 use machine::exit::{ExitCode, Failure};
@@ -8,10 +8,10 @@ use transport::NodeId;
 use super::Peers;
 
 impl Peers {
-    /// The node of this name.
+    /// Returns the ID of the node with this name.
     ///
     /// # Errors
-    /// `NotFound`, with the names that there are.
+    /// `NotFound`, with a list of the existing node names.
     pub(in crate::agent) fn id_of(&self, name: &str) -> Result<NodeId, Failure> {
         if name == self.own_name {
             return Ok(self.me);
@@ -25,7 +25,7 @@ impl Peers {
         })
     }
 
-    /// The name of a node; its id if it is no member.
+    /// Returns the name of a node, or its ID if it is not a member.
     pub(in crate::agent) fn name_of(&self, id: NodeId) -> String {
         if id == self.me {
             return self.own_name.clone();
@@ -33,13 +33,13 @@ impl Peers {
         self.members.get(id).map_or_else(|| id.to_string(), |member| member.name.clone())
     }
 
-    /// The node with this number.
+    /// Returns the ID of the node with this number.
     pub(in crate::agent) fn numbered(&self, number: NodeNumber) -> Option<NodeId> {
         let ids = self.members.iter().map(|member| member.id).chain([self.me]);
         ids.into_iter().find(|id| node_number(*id) == number)
     }
 
-    /// The name of the node with this number; the number if it is no member.
+    /// Returns the name of the node with this number, or the number if it is not a member.
     pub(in crate::agent) fn name_of_number(&self, number: NodeNumber) -> String {
         self.numbered(number).map_or_else(|| number.to_string(), |id| self.name_of(id))
     }

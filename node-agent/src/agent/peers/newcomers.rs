@@ -1,4 +1,4 @@
-//! Who dials or answers under the identity of a node is asked which machine it is before anything else is said: see
+//! Identity checks for new connections. A peer must identify its machine before any other request is served: see
 //! [`identity`](crate::agent::identity).
 
 use std::net::SocketAddr;
@@ -17,31 +17,31 @@ use crate::agent::Event;
 use crate::agent::identity::{Presence, ends};
 use crate::agent::protocol::{Hello, PeerRequest, PeerResponse};
 
-/// A connection to somebody with the certificate of a member, who is not spoken to as that member yet.
+/// A connection whose peer has a member's certificate but has not been admitted as that member yet.
 #[derive(Debug)]
 pub(in crate::agent) struct Newcomer {
     pub(super) id: NodeId,
     pub(super) name: String,
     pub(super) connection: Connection,
     pub(super) dialled: bool,
-    /// Lets its questions in, with the number of the connection.
+    /// Holds back the peer's requests until it is set to the connection's serial number.
     gate: watch::Sender<Option<u64>>,
 }
 
-/// What was found out about a newcomer.
+/// The result of a newcomer's identity check.
 #[derive(Debug)]
 pub(in crate::agent) struct Examined {
     pub(super) newcomer: Newcomer,
-    /// What it said; nothing if it has hung up.
+    /// The newcomer's `Hello` and capabilities, or `None` if it did not reply.
     pub(super) shown: Option<(Hello, Facts)>,
-    /// Who answers besides under the same identity, and how it was reached if there was no connection to it.
+    /// Another machine that still answers under the same identity, and the connection to it if it had to be dialled.
     pub(super) living: Option<(Presence, Option<Connection>)>,
-    /// The connection that was there when it was asked.
+    /// Serial number of the connection that was active when the check started.
     pub(super) former: Option<u64>,
 }
 
 impl Newcomer {
-    /// Lets the other side learn who is here. Everything else that it asks waits.
+    /// Starts serving the connection. Only `Hello` and `Capabilities` requests are answered until it is admitted.
     pub(in crate::agent) fn new(
         (id, name): (NodeId, String),
         connection: &Connection,
@@ -56,8 +56,8 @@ impl Newcomer {
 }
 
 impl Peers {
-    /// Has a newcomer wait until it is known which machine it is. Returns it if it may come in at once, since nobody has ever
-    /// been there under its identity.
+    /// Queues a newcomer for an identity check. Returns it instead if it can be admitted immediately, because no
+    /// machine has used its identity before.
     pub(in crate::agent) fn receive(&mut self, newcomer: Newcomer) -> Option<Newcomer> {
         let id = newcomer.id;
         if self.members.presence(id).is_none() && self.serial(id).is_none() {
@@ -76,17 +76,17 @@ impl Peers {
         None
     }
 
-    /// Has one wait again, since somebody else has come under its identity meanwhile.
+    /// Queues a newcomer again, because another machine connected under its identity during the check.
     pub(super) fn ask_again(&mut self, newcomer: Newcomer) {
         self.newcomers.push(newcomer);
     }
 
-    /// Whether somebody has come since [`Peers::examine_newcomers`].
+    /// Returns whether any newcomer was queued since [`Peers::check_newcomers`] last ran.
     pub(in crate::agent) fn has_newcomers(&self) -> bool {
         !self.newcomers.is_empty()
     }
 
-    /// Asks those who have come since; `hello` is what they are told of this node.
+    /// Starts the identity checks of the queued newcomers. `hello` introduces this node to them.
     pub(in crate::agent) fn examine_newcomers(
         &mut self,
         endpoint: &Arc<AgentEndpoint>,
@@ -117,17 +117,18 @@ impl Peers {
                     (None, _) => None,
                 };
                 if living.is_none() && began.elapsed() > WHILE_MAX {
-                    // The former one was silent, and this one may be so by now, too: its agent was restarted meanwhile.
+                    // The incumbent did not reply, and during that wait the newcomer's agent may have restarted too.
+                    // Ask the newcomer again.
                     shown = introduction(&newcomer.connection, &hello).await;
                 }
                 let examined = Examined { newcomer, shown, living, former };
-                // Without an agent there is nobody to tell.
+                // Sending fails only if the agent is shutting down.
                 let _ = events.send(Event::Examined(Box::new(examined))).await;
             });
         }
     }
 
-    /// Speaks to a newcomer as to the member from now on, unless both sides have dialled and the other connection is used.
+    /// Admits a newcomer as the member. Returns false if both sides dialled and the other connection is used.
     pub(in crate::agent) fn admit(&mut self, newcomer: Newcomer, events: &mpsc::Sender<Event>) -> bool {
         let Newcomer { id, name, connection, dialled, gate } = newcomer;
         let (serial, is_used) = self.connected((id, &name), &connection, dialled);
@@ -138,14 +139,14 @@ impl Peers {
         is_used
     }
 
-    /// Keeps in mind, also over a restart, which machine a node is.
+    /// Records which machine runs a node. The record is saved with the member list and survives a restart.
     pub(in crate::agent) fn remember_presence(&mut self, id: NodeId, presence: Presence) {
         let presence = presence.or(self.members.presence(id));
         self.is_unsaved |= self.members.saw(id, presence);
     }
 
-    /// Hangs up on a copy, with the reason, and returns what there is to tell if it is a new one. Nothing that belongs to the
-    /// node itself is touched.
+    /// Closes the connection of a copied node and gives it the reason. Returns a warning to log if this copy is new.
+    /// The state of the original node is not changed.
     pub(in crate::agent) fn refuse_copy(
         &mut self,
         connection: &Connection,
@@ -161,25 +162,28 @@ impl Peers {
         self.copies.insert(0, copy.machine.clone());
         let from = connection.remote_address().ip();
         Some(format!(
-            "a copy of {name}, at {from}, was refused: {name} lives at {at}; on the copy: homing leave --force, then join anew"
+            "a copy of {name}, at {from}, was refused: {name} is running at {at}; on the copy, run \
+             `homing leave --force` and join again"
         ))
     }
 }
 
-/// Whether nobody else can be there: one machine has one agent of a node, and does not run twice.
+/// Returns whether the newcomer is the known machine or a later boot of it. In both cases no other agent can still be
+/// running under this identity.
 fn is_alone(hello: &Hello, facts: &Facts, known: &Presence) -> bool {
     let shown = Presence::of(hello.machine.clone(), hello.member.addr, facts);
     shown.machine == known.machine || ends(&shown, known)
 }
 
-/// What somebody says of himself.
+/// Exchanges `Hello` messages with a peer and fetches its capabilities.
 async fn introduction(connection: &Connection, hello: &Hello) -> Option<(Hello, Facts)> {
     let asked = ask(connection, &PeerRequest::Hello(hello.clone())).await;
     let Ok(PeerResponse::Hello(hello)) = asked else { return None };
     Some((hello, facts::ask(connection).await))
 }
 
-/// Whether somebody is still at the other end of a connection. Whoever does not answer, but sends, lives, too.
+/// Returns the machine at the other end of an existing connection if it is still alive. A peer that does not reply but
+/// still sends data counts as alive.
 async fn living(connection: &Connection, hello: &Hello, known: Option<Presence>) -> Option<Presence> {
     let received = connection.bytes_received();
     match timeout(SILENT_MAX, introduction(connection, hello)).await {
@@ -188,7 +192,7 @@ async fn living(connection: &Connection, hello: &Hello, known: Option<Presence>)
     }
 }
 
-/// Whoever answers for a node where it was before.
+/// Dials a node's previous address and returns the machine that answers there under its identity, if any.
 async fn found(
     endpoint: &AgentEndpoint,
     addr: Option<SocketAddr>,
@@ -203,17 +207,19 @@ async fn found(
     timeout(SILENT_MAX, asked).await.ok().flatten()
 }
 
-/// Connections of one node that are looked into at once.
+/// Maximum number of concurrent identity checks per node.
 const EXAMINED_MAX: usize = 4;
 
-/// Copies that are told of once.
+/// Number of refused copies that are remembered, so that each is reported only once.
 const COPIES_MAX: usize = 64;
 
-/// What a copy hears; the address of the one who is there follows.
+/// Close reason for a copied node, followed by the address of the original. Peers parse this text, so it must not
+/// change.
 pub(in crate::agent) const COPY: &str = "this is a copied disk: its node lives on another machine, at ";
 
-/// For the former one to give a sign of life: agents speak once a second, and the newcomer waits for five.
+/// How long the incumbent has to show a sign of life. Agents report once a second, and the newcomer's requests time out
+/// after five.
 const SILENT_MAX: Duration = Duration::from_millis(2500);
 
-/// Whoever has answered so long ago may be gone.
+/// Age after which a newcomer's introduction is stale and is requested again.
 const WHILE_MAX: Duration = Duration::from_secs(1);

@@ -1,5 +1,5 @@
-//! Whether what wardens send gets through between this node and another one: a firewall may know the agents' port and not
-//! theirs. The other agent opens one of those ports for a moment and sends back what comes.
+//! Probes whether warden traffic gets through between this node and another: a firewall may allow the agents' UDP port
+//! but not the wardens'. The other agent briefly opens one of its warden UDP ports and echoes a nonce.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,17 +19,18 @@ use crate::agent::protocol::{PeerRequest, PeerResponse};
 use crate::api::{Passage, Passages, Reason, Response};
 use machine::proc::unix_ms;
 
-/// What the other agent opened.
+/// The echo socket that the other agent has opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Echo {
-    /// It sends back what comes here with the mark of the question.
+    /// Address of the socket, which echoes datagrams that contain the request's nonce.
     pub at: SocketAddr,
-    /// Where it sees the asking agent.
+    /// The requesting agent's address, as the other agent sees it.
     pub you: SocketAddr,
 }
 
 impl Peers {
-    /// Tries the way to every other node. This one has told that it is at `told`, and has these other addresses.
+    /// Probes the connectivity to every other node. `advertised` is this node's advertised address, and `others` are
+    /// its other addresses.
     pub(in crate::agent) fn passages(
         &self,
         nursery: &Arc<Nursery>,
@@ -69,12 +70,12 @@ impl Peers {
         }
     }
 
-    /// Whether a node knows the question by which a way is tried.
+    /// Returns whether a node supports the `Echo` request.
     pub(in crate::agent) fn echoes(&self, id: NodeId) -> bool {
         self.affirms(id, ECHOES)
     }
 
-    /// Opens a port for another agent.
+    /// Opens a warden UDP port on which another agent's probe is echoed.
     pub(in crate::agent) fn echo(&self, nursery: &Nursery, id: NodeId, mark: u64) -> Option<Echo> {
         let you = self.connection(id).ok()?.remote_address();
         let room = ROOM.try_acquire().ok()?;
@@ -82,7 +83,7 @@ impl Peers {
         let mut at = socket.local_addr().ok()?;
         at.set_ip(nursery.reached_from(Some(you.ip())));
         tokio::spawn(async move {
-            // Nobody has to say that he has heard enough.
+            // The prober never signals completion, so the socket closes after a timeout.
             let _ = timeout(OPEN_MAX, send_back(socket, mark)).await;
             drop(room);
         });
@@ -90,7 +91,7 @@ impl Peers {
     }
 }
 
-/// How it is with the way to a node, and where that sees this one.
+/// Probes a node's warden UDP ports. Returns the result and the address at which that node sees this one.
 pub(in crate::agent) async fn try_way(
     nursery: &Nursery,
     id: NodeId,
@@ -102,29 +103,29 @@ pub(in crate::agent) async fn try_way(
     let mark = Random::new(unix_ms() ^ u64::from(id.0[0]) << 56).bits();
     let echo = match ask(connection, &PeerRequest::Echo { mark }).await {
         Ok(PeerResponse::Echo(Some(echo))) => echo,
-        Ok(_) => return (Passage::Unreached("it has no free port for a warden".into()), None),
+        Ok(_) => return (Passage::Unreached("the node has no free UDP port for a warden".into()), None),
         Err(refusal) => return (Passage::Unreached(refusal.to_string()), None),
     };
     let Some(socket) = open(nursery.bound(), &nursery.ports, mark) else {
-        return (Passage::Unreached("this node has no free port for a warden".into()), None);
+        return (Passage::Unreached("this node has no free UDP port for a warden".into()), None);
     };
     let passage = if comes_back(&socket, echo.at, mark).await { Passage::Open } else { Passage::Shut };
     (passage, Some(echo.you))
 }
 
-/// Why nothing can move over a way that is shut.
+/// Returns the reason and the fix to show when a node's warden UDP ports are blocked.
 pub(in crate::agent) fn shut(ports: &Ports) -> Reason {
     Reason {
-        text: "its wardens' ports are not reached from here".into(),
+        text: "the UDP ports of its wardens are not reachable from this node".into(),
         fix: Some(format!("let UDP {ports} through between the machines in both directions")),
     }
 }
 
-/// Says the mark until it comes back.
+/// Sends the nonce until it is echoed, at most `TRIES` times. Returns whether it was echoed.
 async fn comes_back(socket: &UdpSocket, at: SocketAddr, mark: u64) -> bool {
     let mark = mark.to_le_bytes();
     for _ in 0..TRIES {
-        // What the kernel refuses to send does not get through either.
+        // A send error counts as a lost probe.
         let _ = socket.send_to(&mark, at).await;
         let answered = timeout(ANSWER_MAX, async {
             let mut answer = [0; 16];
@@ -137,7 +138,7 @@ async fn comes_back(socket: &UdpSocket, at: SocketAddr, mark: u64) -> bool {
     false
 }
 
-/// Sends the mark back to whoever says it, and to nobody else anything.
+/// Echoes datagrams that consist of the nonce, and ignores all others.
 async fn send_back(socket: UdpSocket, mark: u64) {
     let mark = mark.to_le_bytes();
     let mut heard = [0; 16];
@@ -145,13 +146,13 @@ async fn send_back(socket: UdpSocket, mark: u64) {
         if let Ok((8, from)) = socket.recv_from(&mut heard).await
             && heard[..8] == mark
         {
-            // He says it again if this is lost.
+            // The prober retries if this reply is lost.
             let _ = socket.send_to(&mark, from).await;
         }
     }
 }
 
-/// One of the wardens' ports.
+/// Binds a free UDP port from the wardens' range.
 fn open(ip: IpAddr, ports: &Ports, mark: u64) -> Option<UdpSocket> {
     let count = ports.0.clone().count();
     let first = usize::try_from(mark).unwrap_or_default() % count.max(1);
@@ -161,20 +162,20 @@ fn open(ip: IpAddr, ports: &Ports, mark: u64) -> Option<UdpSocket> {
     UdpSocket::from_std(socket).ok()
 }
 
-/// The name of a fact: the node knows this question.
+/// Name of the capability that advertises support for the `Echo` request.
 pub(in crate::agent) const ECHOES: &str = "sends back";
 
-/// Ports that are open at once for this: who asks more often gets none.
+/// Limits the number of echo sockets that are open at a time. Further requests get none.
 static ROOM: Semaphore = Semaphore::const_new(32);
 
 const OPEN_MAX: Duration = Duration::from_secs(5);
 const ANSWER_MAX: Duration = Duration::from_millis(400);
 const TRIES: usize = 5;
 
-/// Datagrams that are looked at while the port is open.
+/// Maximum number of datagrams that one echo socket reads.
 const HEARD_MAX: usize = 64;
 
-/// Ports that are tried: most are free.
+/// Maximum number of UDP ports to try to bind. Most are free.
 const PORTS_MAX: usize = 50;
 
 #[cfg(test)]
@@ -194,6 +195,6 @@ mod tests {
         assert!(timeout(Duration::from_millis(50), own.recv_from(&mut answer)).await.is_err());
         serving.abort();
         let _ = serving.await;
-        assert!(!comes_back(&own, at, 7).await, "nobody is there");
+        assert!(!comes_back(&own, at, 7).await, "the echo socket is closed, so no echo should arrive");
     }
 }

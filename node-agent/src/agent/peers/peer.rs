@@ -1,4 +1,4 @@
-//! What is known of one other node.
+//! Per-peer state.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -10,33 +10,33 @@ use transport::endpoint::Connection;
 use super::dialling::DialError;
 use crate::agent::protocol::{Details, Machine, Report};
 
-/// What is known of one other node.
+/// This node's state for one other node.
 #[derive(Debug)]
 pub(in crate::agent) struct Peer {
     pub(super) connection: Option<Link>,
-    /// Held by each further connection of this pair that waits for its end.
+    /// Reference count of the duplicate connections to this peer that wait to be closed.
     pub(super) seconds: Arc<()>,
     pub(super) dialling: bool,
-    /// Connections under its identity that are being looked into.
+    /// Number of connections under this identity whose identity check is pending.
     pub(in crate::agent) examined: usize,
     pub(super) dial_at: Instant,
     pub(super) backoff: Duration,
     pub(super) error: Option<DialError>,
     pub(super) heard_at: Option<Instant>,
-    /// By its certificate.
+    /// Node name from the peer's certificate.
     pub(in crate::agent) name: Option<String>,
     pub(in crate::agent) heard_at_unix_ms: Option<u64>,
     pub(in crate::agent) machine: Option<Machine>,
-    /// None before it has told them.
+    /// Empty until the peer has sent its capabilities.
     pub(in crate::agent) facts: Facts,
     pub(in crate::agent) report: Option<Report>,
-    /// Its last details, and when they arrived.
+    /// The last `Details` message from the peer, and when it arrived.
     pub(in crate::agent) details: Option<(Details, Instant)>,
-    /// The last details that it was sent were not empty.
+    /// Whether the last `Details` message sent to the peer was non-empty.
     pub(in crate::agent) was_sent_details: bool,
-    /// Where it said to be, and spoke from, when that was last looked into.
+    /// The peer's advertised address and actual source IP when its reachability was last probed.
     pub(in crate::agent) looked_back: Option<(SocketAddr, IpAddr)>,
-    /// It holds the cluster's authority.
+    /// Whether the peer holds the key of the cluster's CA.
     pub(in crate::agent) signs: bool,
     pub(in crate::agent) load_history: Vec<f32>,
 }
@@ -50,7 +50,8 @@ pub(super) struct Link {
 }
 
 impl Peer {
-    /// The side with the greater id lets the other dial first, so that two connections are rare.
+    /// Creates the state of a disconnected peer. The node with the greater ID sets `dial_later`, so that duplicate
+    /// connections are rare.
     pub(super) fn new(dial_later: bool) -> Peer {
         let wait = if dial_later { DIAL_LATER } else { Duration::ZERO };
         Peer {
@@ -75,7 +76,7 @@ impl Peer {
         }
     }
 
-    /// Takes in a report.
+    /// Stores a report from the peer.
     pub(in crate::agent) fn heard(&mut self, report: Report, unix_ms: u64) {
         self.heard_at = Some(Instant::now());
         self.heard_at_unix_ms = Some(unix_ms);
@@ -83,33 +84,33 @@ impl Peer {
         self.report = Some(report);
     }
 
-    /// The connection to it.
+    /// Returns the connection to the peer.
     pub(in crate::agent) fn line(&self) -> Option<Connection> {
         self.connection.as_ref().map(|line| line.connection.clone())
     }
 
-    /// Whether it is connected and has introduced itself.
+    /// Returns whether the peer is connected and has sent its `Hello`.
     pub(in crate::agent) fn has_greeted(&self) -> bool {
         self.is_connected() && self.machine.is_some()
     }
 
-    /// Whether there is a connection to it.
+    /// Returns whether the peer is connected.
     pub(in crate::agent) fn is_connected(&self) -> bool {
         self.connection.is_some()
     }
 
-    /// The time since its last report, if there ever was one.
+    /// Returns the time since the peer's last report, if it has sent one.
     pub(in crate::agent) fn silence(&self) -> Option<Duration> {
         self.heard_at.map(|at| at.elapsed())
     }
 
-    /// The round trip to it.
+    /// Returns the round-trip time to the peer, in milliseconds.
     pub(in crate::agent) fn rtt_ms(&self) -> Option<f32> {
         self.connection.as_ref().map(|line| line.connection.rtt().as_secs_f32() * 1000.0)
     }
 }
 
-/// Appends a load and drops the oldest.
+/// Appends a load sample to `history`, dropping the oldest one if it is full.
 pub(in crate::agent) fn remember(history: &mut Vec<f32>, cpu_percent: f32) {
     if history.len() >= tui::model::HISTORY_MAX {
         history.remove(0);
@@ -117,8 +118,8 @@ pub(in crate::agent) fn remember(history: &mut Vec<f32>, cpu_percent: f32) {
     history.push(cpu_percent);
 }
 
-/// Until the first attempt to dial again.
+/// Delay before the first redial.
 pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(500);
 
-/// How long the node with the greater id lets the other one dial first.
+/// How long the node with the greater ID waits, so that the other node dials first.
 pub(super) const DIAL_LATER: Duration = Duration::from_millis(300);

@@ -1,4 +1,4 @@
-//! Who of the others lives: this node's part in the watch that all keep, and what it makes of it.
+//! Failure detection: runs this node's part of SWIM and derives the state of each member from it.
 
 use std::time::Duration;
 
@@ -11,25 +11,26 @@ use tui::model::NodeState;
 use super::{Peer, Peers};
 
 impl Peers {
-    /// When [`Peers::ping`] is due next, on the clock that is handed in there.
+    /// Returns when [`Peers::ping`] is due next, on the same clock as its `now` argument.
     pub(in crate::agent) fn next_ping(&self) -> Duration {
         self.swim.next_due()
     }
 
-    /// Lets time pass: somebody is pinged, or has not answered. Returns whoever was found dead.
+    /// Advances the SWIM timers, which sends pings and detects missed replies. Returns the nodes that were newly
+    /// declared dead.
     pub(in crate::agent) fn ping(&mut self, now: Duration) -> Vec<NodeNumber> {
         let actions = self.swim.step(Event::Tick { now });
         self.obey(actions)
     }
 
-    /// Watches over those who are members now, and forgets all others. Returns whoever was found dead.
+    /// Sets the nodes that SWIM monitors to the current members. Returns the nodes that were newly declared dead.
     pub(in crate::agent) fn watch_members(&mut self) -> Vec<NodeNumber> {
         let members: Vec<NodeNumber> = self.members.iter().map(|member| node_number(member.id)).collect();
         let actions = self.swim.step(Event::Members(&members));
         self.obey(actions)
     }
 
-    /// Takes in what a member says of who lives. Returns whoever was found dead.
+    /// Handles a SWIM datagram from a member. Returns the nodes that were newly declared dead.
     pub(in crate::agent) fn hear_watch(&mut self, now: Duration, datagram: Datagram) -> Vec<NodeNumber> {
         let actions = self.swim.step(Event::Received { now, datagram });
         self.obey(actions)
@@ -44,28 +45,29 @@ impl Peers {
                         connection.send_datagram(bytes);
                     }
                 }
-                // Its wardens may live on, and so may its guests: leases end them, or it comes back.
+                // The node's wardens and guest processes may still be running: either their leases expire, or the node
+                // returns.
                 Action::Died(node) => dead.extend((!self.speaks(node)).then_some(node)),
             }
         }
         dead
     }
 
-    /// Whether a member answers, here or elsewhere.
+    /// Returns the state of a member, based on its own reports and on SWIM's verdict.
     pub(in crate::agent) fn state_of(&self, id: NodeId) -> NodeState {
         let Some(peer) = self.get(id) else { return NodeState::Lost };
-        // Who hears nobody knows only what others said long ago.
+        // If no peer is reporting to this node, SWIM's verdicts are stale.
         let verdict = self.swim.verdict(node_number(id)).filter(|_| self.hears_anybody());
         self.judge(peer, verdict)
     }
 
-    /// Whether a member speaks to this node: then it lives, whatever is said of it.
+    /// Returns whether a member is reporting to this node. If so, it is alive regardless of SWIM's verdict.
     pub(in crate::agent) fn speaks(&self, node: NodeNumber) -> bool {
         let mut members = self.members.iter().filter(|member| node_number(member.id) == node);
         members.any(|member| self.state_of(member.id) == NodeState::Ok)
     }
 
-    /// Whether a member is found dead, and does not speak to this node.
+    /// Returns whether SWIM has declared a member dead and it is not reporting to this node.
     pub(in crate::agent) fn is_dead(&self, node: NodeNumber) -> bool {
         self.swim.verdict(node) == Some(Verdict::Dead) && !self.speaks(node)
     }
@@ -76,17 +78,17 @@ impl Peers {
     }
 
     fn judge(&self, peer: &Peer, verdict: Option<Verdict>) -> NodeState {
-        // In a large cluster each hears of each less often.
+        // In a large cluster, each node's reports arrive less often.
         let silence = peer.silence().map(|silence| silence / self.turn_s());
         judge(peer.is_connected(), silence, verdict)
     }
 }
 
-/// What a node is by this node's own ears and by the verdict of all.
+/// Derives a node's state from this node's own observations and SWIM's verdict.
 fn judge(connected: bool, silence: Option<Duration>, verdict: Option<Verdict>) -> NodeState {
     let heard_within = |time| silence.is_some_and(|silence| silence <= time);
     match verdict {
-        // Whoever speaks lives, whatever is said of him.
+        // A node that is reporting is alive, regardless of SWIM's verdict.
         _ if connected && heard_within(SUSPECT_AFTER) => NodeState::Ok,
         Some(Verdict::Dead) => NodeState::Lost,
         Some(Verdict::Suspect) => NodeState::Suspect,
@@ -96,10 +98,10 @@ fn judge(connected: bool, silence: Option<Duration>, verdict: Option<Verdict>) -
     }
 }
 
-/// Three reports are missing.
+/// Silence after which a node is suspect: three missed reports.
 const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 
-/// Nobody else has to be asked any longer.
+/// Silence after which a node counts as lost, unless SWIM still considers it alive or only suspect.
 const LOST_AFTER: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use machine::mark::Mark;
 use machine::proc::{self, Process};
 use serde::{Deserialize, Serialize};
 
-/// What a node remembers of its processes. It is kept in the run directory, so that a restarted agent knows them.
+/// The managed processes of a node. They are saved in the run directory, so that a restarted agent knows them.
 #[derive(Debug)]
 pub(in crate::agent) struct Care {
     file: PathBuf,
@@ -27,69 +27,69 @@ pub(in crate::agent) enum Limit {
     User,
     #[error("the node has reached the limit of {CARED_MAX} managed processes")]
     Node,
-    #[error("its user has too many runs, including those that ended in the last seconds")]
+    #[error("its user has too many runs, including those that ended in the last few seconds")]
     Runs,
 }
 
-/// One process in care.
+/// One managed process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::agent) struct Cared {
-    /// Tells it from a later process of the same pid.
+    /// Start time, which distinguishes the process from a later one with the same PID.
     pub(in crate::agent) start_ticks: u64,
-    /// Its user.
+    /// User ID of the owner.
     pub(in crate::agent) uid: u32,
-    /// With arguments, which can hold secrets: they are never written anywhere.
+    /// Full command line. It is never saved, because arguments can contain secrets.
     #[serde(skip)]
     pub(in crate::agent) command_line: String,
-    /// How long its last move stopped it, in microseconds.
+    /// Downtime of the last migration, in microseconds.
     pub(in crate::agent) last_pause_us: Option<u64>,
-    /// Completed moves.
+    /// Number of completed migrations.
     pub(in crate::agent) moves: u32,
-    /// It stays where it is until somebody says otherwise.
+    /// Whether the process is pinned, that is, excluded from automatic migration.
     #[serde(default)]
     pub(in crate::agent) pinned: bool,
-    /// When it was pinned. Children that it has started since stay with it.
+    /// When the process was pinned, in clock ticks. Children started after that are pinned with it.
     #[serde(default)]
     pub(in crate::agent) pinned_ticks: u64,
     #[serde(default)]
     pub(in crate::agent) run: Option<Mark>,
-    /// Memory that it shared with other processes until a migration made it a private copy.
+    /// Memory that the process shared with others until a migration made it a private copy.
     #[serde(default)]
     pub(in crate::agent) copied_bytes: u64,
-    /// A scan has found it, and would find it again, so it is not saved.
+    /// Whether the process was found by a scan. The next agent would find it again, so it is not saved.
     #[serde(skip)]
     is_transient: bool,
     #[serde(skip)]
     seen: Option<Reading>,
 }
 
-/// What the last reading of a process has found.
+/// The result of the last read of a process's `/proc` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::agent) struct Reading {
-    /// Its line, as long as which is the same the rest is, too.
+    /// Contents of `/proc/PID/stat`. While they are unchanged, the rest is assumed to be unchanged too.
     stat: String,
     pub(in crate::agent) process: Process,
     pub(in crate::agent) read_at: Instant,
-    /// Looks since there was news.
+    /// Number of polls since the process last changed.
     rests: u32,
-    /// Consecutive readings in which it ran or waited for a core.
+    /// Number of consecutive polls in which the process was running or runnable.
     pub(in crate::agent) busy_looks: u32,
-    /// Until when it is known to have done nothing.
+    /// The latest time at which the process was known to be idle.
     pub(in crate::agent) rested_until: Option<Instant>,
 }
 
 impl Reading {
-    /// Whether it has done anything lately.
+    /// Returns whether the process changed in the last poll.
     pub(in crate::agent) fn is_news(&self) -> bool {
         self.rests == 0
     }
 }
 
 impl Care {
-    /// Reads what a former agent of this boot left, without what ended since.
+    /// Loads the processes that a previous agent saved during this boot, dropping those that have exited.
     ///
     /// # Errors
-    /// When the file is there but unusable.
+    /// If the file exists but cannot be read or parsed.
     pub(in crate::agent) fn load(file: PathBuf) -> Result<Care, ConfigError> {
         let processes: BTreeMap<u32, Cared> = config::read_json(&file)?.unwrap_or_default();
         let mut care = Care { file, processes, counts: HashMap::new(), looks: 0, is_unsaved: false };
@@ -101,17 +101,18 @@ impl Care {
         Ok(care)
     }
 
-    /// Takes a process into care, or looks again at one that is: `run` registers before it becomes the program.
+    /// Starts managing a process, or refreshes one that is already managed: `homing run` registers before it executes
+    /// the program.
     pub(in crate::agent) fn take(&mut self, process: &Process) {
         self.take_into(process, None);
     }
 
-    /// Like [`Care::take`], and puts the process into `run` if one is given.
+    /// Like [`ManagedProcesses::manage`], and adds the process to `run` if one is given.
     pub(in crate::agent) fn take_into(&mut self, process: &Process, run: Option<Mark>) {
         if let Some(known) = self.entry(process) {
             (known.run, known.is_transient) = (run.or(known.run), false);
             if let Some(seen) = known.seen.as_mut() {
-                // It may be about to change, however long it has rested.
+                // The process may be about to exec, so poll it at the full rate even if it has been idle.
                 seen.rests = 0;
             }
             self.save();
@@ -128,7 +129,7 @@ impl Care {
         self.take_into(process, Some(run));
     }
 
-    /// Manages a descendant of a run. Returns false if its user has no room for it.
+    /// Manages a descendant of a run. Returns false if the limit on managed processes has been reached.
     pub(in crate::agent) fn take_descendant(&mut self, process: &Process, run: Mark) -> bool {
         let Some(known) = self.entry(process) else { return false };
         known.run = Some(run);
@@ -150,7 +151,7 @@ impl Care {
         Some(known)
     }
 
-    /// Reads again the command line of a process that is at home: it may have become another program.
+    /// Rereads the command line of a process that is at home, since it may have executed another program.
     pub(in crate::agent) fn refresh(&mut self, process: &Process) {
         let Some(known) = self.processes.get_mut(&process.pid) else { return };
         let command_line = proc::command_line(process);
@@ -160,12 +161,12 @@ impl Care {
         }
     }
 
-    /// Notes a completed move.
+    /// Records a completed migration.
     pub(in crate::agent) fn moved(&mut self, pid: u32, pause_us: u64) {
         if let Some(known) = self.processes.get_mut(&pid) {
             known.last_pause_us = Some(pause_us);
             known.moves += 1;
-            // Workers leave in bursts, and each save waits for the disk.
+            // Defer the save for scanned processes: workers migrate in bursts, and each save waits for the disk.
             match std::mem::take(&mut known.is_transient) {
                 true => self.is_unsaved = true,
                 false => self.save(),
@@ -180,7 +181,7 @@ impl Care {
         }
     }
 
-    /// Notes whether a process stays where it is.
+    /// Pins or unpins a process.
     pub(in crate::agent) fn pin(&mut self, pid: u32, pinned: bool) {
         if let Some(known) = self.processes.get_mut(&pid).filter(|known| known.pinned != pinned) {
             (known.pinned, known.pinned_ticks, known.is_transient) = (pinned, proc::now_ticks(), false);
@@ -188,7 +189,7 @@ impl Care {
         }
     }
 
-    /// Looks at all of them, and drops what is no longer there.
+    /// Polls all managed processes and drops those that have exited.
     pub(in crate::agent) fn look(&mut self) {
         self.looks = self.looks.wrapping_add(1);
         let mut parents = Vec::new();
@@ -200,7 +201,7 @@ impl Care {
             }
             lives
         });
-        // The CPU time of a process that has ended continues in the account of its parent.
+        // The CPU time of an exited child is added to its parent's counters, so reread the parent now.
         for pid in parents {
             if let Some(parent) = self.processes.get_mut(&pid).filter(|known| known.is_at_rest()) {
                 parent.look(pid, 0);
@@ -213,19 +214,19 @@ impl Care {
         }
     }
 
-    /// A process as it was read last.
+    /// Returns the last reading of a process.
     #[must_use]
     pub(in crate::agent) fn seen(&self, pid: u32) -> Option<&Reading> {
         self.processes.get(&pid)?.seen.as_ref()
     }
 
-    /// One of them.
+    /// Returns the managed process with this PID.
     #[must_use]
     pub(in crate::agent) fn get(&self, pid: u32) -> Option<&Cared> {
         self.processes.get(&pid)
     }
 
-    /// Their pids.
+    /// Returns the PIDs of all managed processes.
     #[must_use]
     pub(in crate::agent) fn pids(&self) -> Vec<u32> {
         self.processes.keys().copied().collect()
@@ -249,7 +250,7 @@ impl Care {
         (self.processes.len() >= CARED_MAX).then_some(Limit::Node)
     }
 
-    /// Iterates over the users who have no room for another process.
+    /// Iterates over the users for whom no further process can be managed.
     pub(in crate::agent) fn full_users(&self) -> impl Iterator<Item = u32> {
         self.counts.keys().copied().filter(|uid| !self.has_room_for(*uid))
     }
@@ -258,7 +259,7 @@ impl Care {
         self.is_unsaved = false;
         let saved: BTreeMap<u32, &Cared> = self.iter().filter(|(_, known)| !known.is_transient).collect();
         if let Err(error) = config::write_json(&self.file, &saved) {
-            tracing::warn!("processes in care are not remembered over a restart: {error}");
+            tracing::warn!("cannot save the list of managed processes, so it will be lost on restart: {error}");
         }
     }
 }
@@ -268,7 +269,8 @@ impl Cared {
         self.seen.as_ref().is_some_and(|seen| !seen.is_news())
     }
 
-    /// False if it has ended. Hundreds may be there that wait for something: nobody is asked twice what cannot have changed.
+    /// Updates the reading of the process, and returns false if it has exited. Idle processes are read less often and
+    /// less thoroughly, because there may be hundreds of them.
     fn look(&mut self, pid: u32, turn: u32) -> bool {
         if let Some(seen) =
             self.seen.as_mut().filter(|seen| seen.rests >= LONG_REST && !turn.is_multiple_of(LOOKS_AT_REST))
@@ -278,7 +280,7 @@ impl Cared {
         }
         let Some(stat) = proc::stat(pid) else { return false };
         let read_at = Instant::now();
-        // Whoever waits for a processor does not rest.
+        // A runnable process that is waiting for a CPU is not idle.
         let mut rested = self.seen.as_mut().filter(|seen| seen.stat == stat && !wants_to_run(&stat));
         if let Some(seen) = rested.as_mut().filter(|_| !turn.is_multiple_of(LOOKS_IN_FULL)) {
             (seen.rests, seen.read_at, seen.rested_until) = (seen.rests + 1, read_at, Some(read_at));
@@ -292,7 +294,7 @@ impl Cared {
             None => (0, self.seen.as_ref().and_then(|seen| seen.rested_until)),
         };
         if self.seen.as_ref().is_some_and(|seen| seen.process.comm != process.comm) {
-            // It has executed another program, possibly while away, where `refresh` does not look.
+            // The process has executed another program, possibly while away, where `refresh` is not called.
             self.command_line = proc::command_line(&process);
         }
         let before = self.seen.as_ref().map_or(0, |seen| seen.busy_looks);
@@ -306,19 +308,20 @@ fn wants_to_run(stat: &str) -> bool {
     stat.rsplit(") ").next().is_some_and(|fields| fields.starts_with('R'))
 }
 
-/// Whoever has done nothing for so many looks is not looked at every time.
+/// Number of idle polls after which a process is polled at a reduced rate.
 const LONG_REST: u32 = 10;
 
-/// One look in so many is at those, too.
+/// A long-idle process is read only once in this many polls.
 const LOOKS_AT_REST: u32 = 4;
 
-/// One look in so many is in full: a process may have become another user's in less than a clock tick.
+/// A process is read in full once in this many polls: it can change its user ID in less than a clock tick, which `stat`
+/// does not show.
 const LOOKS_IN_FULL: u32 = 32;
 
-/// Managed processes per node.
+/// Maximum number of managed processes per node.
 const CARED_MAX: usize = 16_384;
 
-/// Managed processes of one user per node.
+/// Maximum number of managed processes of one user per node.
 pub(in crate::agent) const PER_USER_MAX: usize = 1024;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Programs that may do less at home while they are away, as the agent knows them.
+//! The agent's handling of confined programs, whose system calls at home are restricted while they are away.
 
 use std::fs;
 use std::path::Path;
@@ -13,19 +13,19 @@ use wardens::confined;
 use super::Programs;
 
 impl Programs {
-    /// Confines a process, before it becomes its program.
+    /// Confines a process before it executes its program.
     ///
     /// # Errors
-    /// When it could not be held where it is, or nothing can be written down.
+    /// If the working directory is too broad for the profile, or the confinement cannot be saved.
     pub(in crate::agent) fn confine(&mut self, process: &Process, profile: Profile) -> Result<(), Failure> {
-        let what = || format!("cannot confine it to {}", profile.name());
+        let what = || format!("cannot confine the program to profile {}", profile.name());
         let failed = |error: std::io::Error| Failure::new(ExitCode::NotStarted, what(), error);
         let directory = fs::read_link(format!("/proc/{}/cwd", process.pid)).map_err(failed)?;
         let bounds = Bounds { profile, directory };
         let home = proc::home_directory(process.uids[0]);
         if profile == Profile::Files && holds_home(&bounds.directory, home.as_deref()) {
-            let why = format!("{} holds files by which others start programs", bounds.directory.display());
-            let next = "start it in a directory of its own, below your home directory";
+            let why = format!("{} holds files by which others start programs, such as shell startup files", bounds.directory.display());
+            let next = "start the program in a directory of its own, below your home directory";
             return Err(Failure::new(ExitCode::NotStarted, what(), why).next(next));
         }
         confined::remember(&self.nursery.dir, process.pid, &bounds).map_err(failed)?;
@@ -33,9 +33,9 @@ impl Programs {
         Ok(())
     }
 
-    /// How a process of this node is confined while it is away.
+    /// Returns the confinement that applies to a process of this node while it is away.
     pub(in crate::agent) fn bounds(&self, pid: u32) -> Option<Bounds> {
-        // Of one that is gone there is nothing to tell; its warden does not go by this.
+        // An error, such as for an exited process, is reported as no confinement. Wardens do not rely on this result.
         confined::bounds(
             &self.nursery.dir,
             self.families.of_home_pid(pid).map_or(pid, |family| family.status.process.pid),
@@ -43,23 +43,23 @@ impl Programs {
         .unwrap_or_default()
     }
 
-    /// Why a process that is away does not come home, if so: it would run there with nothing to hold it.
+    /// Checks that a process may come home. A confined one may not, because it would run unrestricted there.
     ///
     /// # Errors
-    /// `Refused` for one that is confined.
+    /// `Refused` if the process is confined.
     pub(in crate::agent) fn check_way_home(&self, process: &Process) -> Result<(), Failure> {
         let Some(bounds) = self.bounds(process.pid) else { return Ok(()) };
         let what =
             format!("cannot move {} ({}) home to {}", process.pid, process.comm, self.nursery.node_name);
         let why = format!(
-            "it is confined to {}, and at home nothing would hold what comes back",
+            "it is confined to {}, and confinement cannot be enforced at home",
             bounds.profile.name()
         );
         Err(Failure::new(ExitCode::Refused, what, why)
-            .next("move it to another node, or let it end where it is"))
+            .next("move it to another node, or let it finish where it is"))
     }
 
-    /// Adds to a view how this node's processes are confined.
+    /// Adds the confinement of this node's processes to a view.
     pub(in crate::agent) fn add_confined(&self, view: &mut View) {
         if !confined::are_there(&self.nursery.dir) {
             return;
@@ -78,7 +78,7 @@ impl Programs {
     }
 }
 
-/// Whether a directory holds a home directory, or is it.
+/// Returns whether `directory` is the root directory, the user's home directory or an ancestor of it.
 fn holds_home(directory: &Path, home: Option<&Path>) -> bool {
     directory == Path::new("/") || home.is_some_and(|home| home.starts_with(directory))
 }

@@ -1,8 +1,8 @@
 //! Starts runs and finds their descendants.
 //!
-//! The agent lists `/proc` whenever the kernel has handed out a PID, and reads only the entries that are new. The cost
-//! depends on the processes that exist at that moment, not on how many came and went. The process connector would tell of
-//! each fork, but does not work in namespaces.
+//! The agent lists `/proc` whenever the kernel has allocated a PID, and reads only the entries that are new. The cost
+//! depends on the processes that exist at that moment, not on how many came and went. The netlink process connector
+//! would report each fork, but does not work in namespaces.
 
 use std::collections::HashMap;
 use std::os::unix::fs::DirEntryExt;
@@ -18,7 +18,7 @@ use super::Programs;
 use super::care::Limit;
 use super::runs::{Attempt, Run};
 
-/// The node's processes as earlier scans found them.
+/// Cache of the node's processes from earlier scans of `/proc`.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Scanner {
     last_pid: Option<String>,
@@ -30,7 +30,7 @@ pub(in crate::agent) struct Scanner {
 struct Entry {
     /// A new process gets a new inode in `/proc`, even if it reuses a PID.
     inode: u64,
-    /// `None` once the process is known to belong to no run that it could be taken for.
+    /// `None` once the process is known not to belong to any run.
     origin: Option<Origin>,
 }
 
@@ -72,11 +72,11 @@ impl Origin {
 }
 
 impl Programs {
-    /// Starts a run with a process that is about to execute its program, and returns the mark that it must apply. If a limit
-    /// is returned too, no run was started.
+    /// Starts a run for a process that is about to execute its program, and returns the mark that the process must
+    /// apply. If a limit is returned too, no run was started.
     ///
     /// # Errors
-    /// If it is started in a confined run and cannot be confined itself.
+    /// If the process is started inside a confined run and cannot be confined itself.
     pub(in crate::agent) fn start_run(
         &mut self,
         process: &Process,
@@ -99,11 +99,11 @@ impl Programs {
         Ok((mark, limit))
     }
 
-    /// Records the run of a job's attempt. Its program may have ended already.
+    /// Records the run of a job's attempt. The program may have exited already.
     pub(in crate::agent) fn start_job_run(&mut self, started: &Started, uid: u32, attempt: Attempt) {
         let (mark, is_over) = (started.mark(), attempt.is_over);
         let run = self.runs.get_or_insert(mark, Run::new(uid, started.start_ticks));
-        // The parents of releases up to 162d9ef would neither notice a lost worker nor end it.
+        // The job parent of releases up to 162d9ef would neither notice a lost worker nor kill it.
         run.is_alone |= started.subreaper.is_none();
         run.attempt = Some(attempt);
         if is_over {
@@ -124,7 +124,7 @@ impl Programs {
         Some(self.runs.attempt(self.run_of(pid)?)?.1)
     }
 
-    /// Returns whether the job of a process, if it has one, was submitted to run at `node`.
+    /// Returns whether a process may run at `node`: either it has no job, or its job's node constraints allow it.
     pub(in crate::agent) fn may_be_at(&self, state: &cluster::State, pid: u32, node: &str) -> bool {
         let job = self.attempt_of(pid).and_then(|attempt| state.queue.job(attempt.task.job));
         job.is_none_or(|job| job.spec.may_be_at(node))
@@ -158,7 +158,7 @@ impl Programs {
                 .filter(|process| !process.zombie && process.start_ticks == origin.start_ticks);
             let run = process.as_ref().and_then(|process| {
                 let by_mark = by_mark.filter(|(_, run)| run.uid == process.uids[0]);
-                // Descent cannot be forged, so root's runs may contain the processes that they start as other users.
+                // Ancestry cannot be forged, so root's runs may contain the processes that they start as other users.
                 let by_parent = by_parent.filter(|(_, run)| {
                     [0, process.uids[0]].contains(&run.uid) && self.is_parent(origin.parent, process, run)
                 });
@@ -181,7 +181,8 @@ impl Programs {
         start_ticks.is_some_and(|ticks| ticks <= child.start_ticks && proc::lives(parent, ticks))
     }
 
-    /// Confines a process like its run. Wardens look for bounds along the chain of parents, which ends at an orphan.
+    /// Applies the confinement of `run` to a process. Wardens look it up along the chain of parents, which is broken
+    /// once a process is orphaned.
     fn inherit_bounds(&self, process: &Process, run: Mark) -> io::Result<()> {
         self.runs
             .bounds(run)
@@ -199,5 +200,5 @@ impl Programs {
     }
 }
 
-/// Long enough for two measurements of a new process.
+/// How long a process counts as new: long enough to measure its load twice.
 const NEW_FOR: Duration = Duration::from_millis(800);

@@ -1,4 +1,4 @@
-//! The families whose wardens run at this node, as the wardens tell it.
+//! The families that have a warden on this node, as last reported by those wardens.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,27 +8,27 @@ use machine::proc::Process;
 use transport::ProcessId;
 use wardens::control::{ProcessStatus, WardenRole, WardenStatus};
 
-/// Families by their warden's socket.
+/// Families, keyed by the path of their warden's socket.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Families(BTreeMap<PathBuf, Family>);
 
-/// One family.
+/// The status and traffic rates of one family.
 #[derive(Debug)]
 pub(in crate::agent) struct Family {
     pub(in crate::agent) status: WardenStatus,
     /// Forwarded calls per second.
     pub(in crate::agent) calls_per_s: f32,
-    /// Their payload per second.
+    /// Payload bytes of forwarded calls per second.
     pub(in crate::agent) call_bytes_per_s: f32,
-    /// Of a guest: the nodes at the other ends of its direct ways, with the round trips in a second.
+    /// At a guest: the nodes at the other ends of the family's direct channels, each with its round trips per second.
     pub(in crate::agent) partners: Vec<(String, f64)>,
-    /// At home: the last value of `ToWarden::Split` that its warden was sent.
+    /// At home: the last value of `ToWarden::Split` that was sent to the warden.
     splits: Option<bool>,
     asked_at: Instant,
 }
 
 impl Families {
-    /// Takes in a warden's word; true if it is the first of this warden.
+    /// Stores a warden's status. Returns whether it is the first status from this warden.
     pub(in crate::agent) fn update(&mut self, socket: &Path, status: WardenStatus, now: Instant) -> bool {
         let known = self.0.get_mut(socket).filter(|family| family.status.pid == status.pid);
         let Some(family) = known else {
@@ -43,7 +43,7 @@ impl Families {
             self.0.insert(socket.to_owned(), family);
             return true;
         };
-        // Asked before a move that has ended meanwhile.
+        // Stale status: it was requested before a migration that has since completed.
         if status.epoch < family.status.epoch {
             return false;
         }
@@ -54,15 +54,15 @@ impl Families {
             family.asked_at = now;
             family.status = status;
         } else {
-            // The counters stay those of the last rate.
+            // Keep the counters from which the last rate was computed.
             let (calls, call_bytes) = (family.status.calls, family.status.call_bytes);
             family.status = WardenStatus { calls, call_bytes, ..status };
         }
         false
     }
 
-    /// A move of a process of this node has ended there: what was asked a moment ago is out of date, and of a warden
-    /// that was started for it nothing may have been heard yet.
+    /// Records a completed migration of a process of this node. The cached status is now stale, and a warden that was
+    /// started for the migration may not have reported yet.
     pub(in crate::agent) fn moved(&mut self, socket: &Path, status: WardenStatus) {
         let known = self.0.get_mut(socket).map(|family| &mut family.status);
         match known {
@@ -71,7 +71,7 @@ impl Families {
         }
     }
 
-    /// A move of a process of this node has failed: it can be asked for again at once.
+    /// Records a failed migration of a process of this node, so that another can be requested immediately.
     pub(in crate::agent) fn stays(&mut self, pid: u32) {
         let homes = self.0.values_mut().filter(|family| family.status.role == WardenRole::Home);
         for family in homes.filter(|family| family.status.processes.iter().any(|process| process.pid == pid))
@@ -80,7 +80,7 @@ impl Families {
         }
     }
 
-    /// The family that began with this process of this node has come home by itself.
+    /// Records that the family whose first process is `first` came home on its own.
     pub(in crate::agent) fn came_home(&mut self, first: u32) {
         let all = self.0.values_mut().map(|family| &mut family.status);
         for status in all.filter(|status| status.role == WardenRole::Home && status.process.pid == first) {
@@ -94,12 +94,13 @@ impl Families {
         }
     }
 
-    /// Records whether the family at this socket is to split. Returns whether its warden has yet to be sent that.
+    /// Records whether the family at this socket may split. Returns whether its warden still has to be sent this value.
     pub(in crate::agent) fn set_splits(&mut self, socket: &Path, splits: bool) -> bool {
         self.0.get_mut(socket).is_none_or(|family| family.splits.replace(splits) != Some(splits))
     }
 
-    /// Adds a process to the family whose home warden traces it. The warden lists a new child only when it is next asked.
+    /// Adds a process to the family whose home warden traces it. The warden itself lists a new child only in its next
+    /// status.
     pub(in crate::agent) fn add_deputy(&mut self, process: &Process) {
         let Process { pid, tracer, threads, .. } = *process;
         let mut statuses = self.0.values_mut().map(|family| &mut family.status);
@@ -115,56 +116,57 @@ impl Families {
         }
     }
 
-    /// The last word of the warden at this socket.
+    /// Returns the last status of the warden at this socket.
     pub(in crate::agent) fn status(&self, socket: &Path) -> Option<&WardenStatus> {
         self.0.get(socket).map(|family| &family.status)
     }
 
-    /// Drops the family of a warden that is gone.
+    /// Removes the family of a warden that has exited.
     pub(in crate::agent) fn remove(&mut self, socket: &Path) -> Option<Family> {
         self.0.remove(socket)
     }
 
-    /// Drops the families whose warden's socket is not among these, and returns the sockets of those wardens: a warden
-    /// that ends in order takes its socket with it.
+    /// Removes the families whose warden's socket is not in `sockets`, and returns their socket paths. A warden that
+    /// exits cleanly deletes its socket.
     pub(in crate::agent) fn keep_only(&mut self, sockets: &[PathBuf]) -> Vec<PathBuf> {
         let gone: Vec<PathBuf> = self.0.keys().filter(|socket| !sockets.contains(socket)).cloned().collect();
         gone.iter().for_each(|socket| drop(self.0.remove(socket)));
         gone
     }
 
-    /// The family of this node that a process belongs to.
+    /// Returns the family that contains the process with this PID, among those whose home is this node.
     pub(in crate::agent) fn of_home_pid(&self, pid: u32) -> Option<&Family> {
         self.homes().find(|family| family.status.processes.iter().any(|process| process.pid == pid))
     }
 
-    /// The family of this node that began with this process, which may have ended before the others.
+    /// Returns the family of this node whose first process is `first`. That process may have exited before the others.
     pub(in crate::agent) fn of_first(&self, first: &ProcessId) -> Option<&Family> {
         self.homes().find(|family| family.status.process == *first)
     }
 
-    /// Returns the processes of the family of this node that began with `first`, or that one alone if there is none.
+    /// Returns the PIDs in the family of this node whose first process is `first`, or only `first` if there is no such
+    /// family.
     pub(in crate::agent) fn members_of(&self, first: u32) -> Vec<u32> {
         let family = self.homes().find(|family| family.status.process.pid == first);
         family
             .map_or(vec![first], |family| family.status.processes.iter().map(|process| process.pid).collect())
     }
 
-    /// The family of another node one of whose bodies has this pid here.
+    /// Returns the family of another home that has a body with this local PID.
     pub(in crate::agent) fn of_body(&self, local_pid: u32) -> Option<&Family> {
         self.guests()
             .find(|family| family.status.processes.iter().any(|process| process.local_pid == local_pid))
     }
 
-    /// Those whose home this node is and that are away or on the move: at home a process is a plain program of its
-    /// own again, also while its warden is still ending.
+    /// Iterates over the families whose home is this node and that are away or migrating. A process that is back home
+    /// is an ordinary process again, even while its warden is still exiting.
     pub(in crate::agent) fn homes(&self) -> impl Iterator<Item = &Family> {
         let is_plain = |status: &WardenStatus| status.at == status.home_name && !status.moving;
         let homes = self.0.values().filter(|family| family.status.role == WardenRole::Home);
         homes.filter(move |family| !is_plain(&family.status))
     }
 
-    /// Those that this node holds for others.
+    /// Iterates over the families that this node hosts for other homes.
     pub(in crate::agent) fn guests(&self) -> impl Iterator<Item = &Family> {
         self.0.values().filter(|family| family.status.role == WardenRole::Guest)
     }
@@ -175,7 +177,7 @@ fn rate(before: u64, after: u64, elapsed_s: f32) -> f32 {
     after.saturating_sub(before) as f32 / elapsed_s
 }
 
-/// Below this, chance would look like a rate.
+/// Minimum interval for computing a rate. Shorter ones are dominated by noise.
 const ELAPSED_MIN_S: f32 = 0.5;
 
 #[cfg(test)]

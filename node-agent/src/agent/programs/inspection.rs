@@ -1,4 +1,5 @@
-//! Inspects the managed processes that are at home: what keeps them there, and whom they share memory with.
+//! Inspects the managed processes that are at home, to find what prevents their migration and which processes they
+//! share memory with.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -10,14 +11,14 @@ use transport::text::Text;
 
 use crate::agent::background::Background;
 
-/// The latest findings, and the inspections under way.
+/// The latest inspection results, and the inspections in progress.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Inspector {
     by_user: HashMap<u32, Background<Vec<Findings>>>,
     findings: HashMap<u32, Findings>,
-    /// Why the home warden refused the last migration, which checks more than an inspection.
+    /// Why the home warden refused the last migration. The warden checks more than an inspection does.
     refusals: HashMap<u32, Refusal>,
-    /// Processes that may share memory and have not been inspected since.
+    /// Processes that may have started or stopped sharing memory since their last inspection.
     unsettled: HashSet<u32>,
 }
 
@@ -40,7 +41,8 @@ struct Refusal {
 }
 
 impl Inspector {
-    /// Collects finished inspections and starts those that are due. `at_home` has every plain managed process.
+    /// Collects finished inspections and starts those that are due. `at_home` holds every managed process that runs at
+    /// home.
     pub(in crate::agent) fn tick(&mut self, at_home: &HashMap<u32, &Process>) {
         let finished = self.by_user.values_mut().filter_map(Background::take).flatten();
         self.findings.extend(finished.map(|findings| (findings.process.pid, findings)));
@@ -52,7 +54,7 @@ impl Inspector {
         let gone = self.findings.extract_if(|_, findings| !is_same(&findings.process));
         let gone = gone.filter(|(_, findings)| findings.memory.shared_bytes >= SHARED_BYTES_MIN);
         let users: HashSet<u32> = gone.map(|(_, findings)| findings.process.uids[0]).collect();
-        // The pages that a process shared now count for more in the relatives that remain.
+        // When a process exits, the remaining processes' proportional share of its shared pages grows.
         for findings in
             self.findings.values_mut().filter(|findings| users.contains(&findings.process.uids[0]))
         {
@@ -87,12 +89,12 @@ impl Inspector {
         }
     }
 
-    /// Records that a migration was refused for a reason that lies in the process.
+    /// Records that a migration was refused because of a property of the process itself.
     pub(in crate::agent) fn note_refusal(&mut self, process: Process, reason: String) {
         self.refusals.insert(process.pid, Refusal { process, at: Instant::now(), reason });
     }
 
-    /// Returns why a process cannot leave, if that is known.
+    /// Returns why a process cannot leave home, if that is known.
     pub(in crate::agent) fn hold(&self, pid: u32) -> Option<&str> {
         let found = self.findings.get(&pid).and_then(|findings| findings.hold.as_deref());
         found.or_else(|| Some(&self.refusals.get(&pid)?.reason))
@@ -156,7 +158,7 @@ fn inspect(process: Process) -> Findings {
     }
 }
 
-/// Groups the processes that are connected through common keys, keeping their order. Single ones are left out.
+/// Groups the processes that are connected through common keys, keeping their order. Groups of one are omitted.
 pub(in crate::agent) fn connected(processes: &[(u32, Vec<(u32, u64)>)]) -> Vec<Vec<u32>> {
     let mut leaders: Vec<usize> = (0..processes.len()).collect();
     let leader = |leaders: &[usize], mut index: usize| {
@@ -180,15 +182,15 @@ pub(in crate::agent) fn connected(processes: &[(u32, Vec<(u32, u64)>)]) -> Vec<V
     groups.into_values().filter(|group| group.len() > 1).collect()
 }
 
-/// Most processes end sooner, and are never inspected.
+/// Process age at the first inspection. Most processes exit sooner and are never inspected.
 const FIRST_AFTER: Duration = Duration::from_secs(1);
 
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// As long as the balancer leaves a refused process alone.
+/// How long a refusal is remembered: as long as the balancer skips a refused process.
 const REFUSAL_KEPT: Duration = Duration::from_secs(300);
 
-/// Less shared memory makes no difference to a sum.
+/// Amounts of shared memory below this are negligible in memory totals.
 const SHARED_BYTES_MIN: u64 = 4 << 20;
 
 const BATCH_MAX: usize = 64;
@@ -196,7 +198,7 @@ const BATCH_MAX: usize = 64;
 /// The inspections of one user take at most 1 % of a core.
 const ROUTINE_DIVISOR: u32 = 100;
 
-/// Or 5 % while the balancer waits for them.
+/// Urgent inspections, which the balancer is waiting for, take at most 5 % of a core per user.
 const URGENT_DIVISOR: u32 = 20;
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The programs that this node has to do with: those whose home it is, wherever their bodies are, and its guests.
+//! The programs that this node tracks: those whose home it is, wherever their bodies run, and the guest processes that
+//! it hosts.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -30,7 +31,7 @@ mod splitting;
 pub(super) mod stays;
 pub(super) mod warden_news;
 
-/// What is known of them.
+/// The agent's state about all local and guest programs.
 #[derive(Debug)]
 pub(super) struct Programs {
     /// The managed processes.
@@ -42,9 +43,9 @@ pub(super) struct Programs {
     pub(super) guest_meter: GuestMeter,
     /// Users whose limit on managed processes has been reported in an event.
     full_users: HashSet<u32>,
-    /// Those that have a warden here.
+    /// The families that have a warden on this node.
     pub(super) families: Families,
-    /// Where their wardens are started and found.
+    /// Starts wardens and finds their sockets.
     pub(super) nursery: Arc<Nursery>,
 }
 
@@ -63,7 +64,8 @@ impl Programs {
         }
     }
 
-    /// Reads the managed processes and forgets what has ended. Returns the users who have just reached their limit.
+    /// Polls the managed processes and drops the state of those that have exited. Returns the users who have just
+    /// reached their limit.
     pub(super) fn poll(&mut self) -> Vec<u32> {
         self.care.look();
         self.runs.retain(self.care.iter().filter_map(|(_, cared)| cared.run), Instant::now());
@@ -89,7 +91,7 @@ impl Programs {
         let statuses = || self.families.homes().map(|family| &family.status);
         let members: HashSet<u32> =
             statuses().flat_map(|status| &status.processes).map(|process| process.pid).collect();
-        // A warden lists a child that was born away only when it is next asked.
+        // A warden lists a child that was forked away from home only in its next status.
         let wardens: HashSet<u32> = statuses().map(|status| status.pid).filter(|pid| *pid != 0).collect();
         let is_deputy =
             |pid: u32| self.care.seen(pid).is_some_and(|seen| wardens.contains(&seen.process.tracer));
@@ -107,11 +109,11 @@ impl Programs {
         self.families.of_home_pid(pid).is_none().then(|| hold.to_owned())
     }
 
-    /// Finds a process of this node that the caller may move. `name_of_node` names the node of this machine that has a
-    /// given network namespace.
+    /// Finds a process of this node that the caller may migrate. `name_of_node` returns the name of the node that runs
+    /// in a given network namespace of this machine.
     ///
     /// # Errors
-    /// As [`access::find`], and `NotFound` for the body of a program of another node.
+    /// The errors of [`access::find`], and `NotFound` if the PID is a guest process of another home.
     pub(super) fn find(
         &self,
         pid: u32,
@@ -122,32 +124,33 @@ impl Programs {
         if let Some(family) = self.families.of_body(pid) {
             let (home, first) = (&family.status.home_name, family.status.process.pid);
             let what = format!("cannot use process {pid} at {here}");
-            let why = format!("it is a body of {first} of {home}");
-            let next = format!("ask at {home}, where it is known as {first}");
+            let why = format!("it is a body of {first} of {home}, that is, a guest process");
+            let next = format!("run the command at {home}, where its PID is {first}");
             return Err(Failure::new(ExitCode::NotFound, what, why).next(next));
         }
         access::find(pid, caller, here, name_of_node)
     }
 
-    /// Where the body of a process of this node is.
+    /// Returns the name of the node where a process of this home currently runs.
     pub(super) fn residence(&self, pid: u32) -> String {
         let family = self.families.of_home_pid(pid);
         family.map_or_else(|| self.nursery.node_name.clone(), |family| family.status.at.clone())
     }
 
-    /// The first process of its family: its pid and start time.
+    /// Returns the PID and start time of the first process in this process's family.
     pub(super) fn first_of(&self, process: &Process) -> (u32, u64) {
         self.families.of_home_pid(process.pid).map_or((process.pid, process.start_ticks), |family| {
             (family.status.process.pid, family.status.process.start_ticks)
         })
     }
 
-    /// The process of this node with this pid and start time, as the cluster knows it.
+    /// Returns the cluster-wide ID of the local process with this PID and start time.
     pub(super) fn own_process(&self, (pid, start_ticks): (u32, u64)) -> ProcessId {
         ProcessId { home: self.nursery.node_id, pid, start_ticks }
     }
 
-    /// What the family of a process has at its guest, as that said last: home's processes hold no memory then.
+    /// Returns the resident memory of a process's family, as last reported by its guest. The deputies at home hold no
+    /// memory while the family is away.
     pub(super) fn body_bytes(&self, pid: u32, peers: &Peers) -> u64 {
         let Some(family) = self.families.of_home_pid(pid).map(|family| &family.status) else { return 0 };
         let guest = peers.members.named(&family.at).and_then(|member| peers.get(member.id));
@@ -155,14 +158,15 @@ impl Programs {
         bodies.iter().filter(|body| body.family == family.process).map(|body| body.rss_bytes).sum()
     }
 
-    /// By which pid a family of this node is known: that of its first process, or another one's if that has ended.
+    /// Returns the PID that represents a family of this node: that of its first process, or of another member if the
+    /// first has exited.
     pub(super) fn living(&self, first: &ProcessId) -> Option<u32> {
         let Some(family) = self.families.of_first(first) else { return Some(first.pid) };
         let pids = || family.status.processes.iter().map(|process| process.pid);
         pids().find(|pid| *pid == first.pid).or_else(|| pids().next())
     }
 
-    /// Those of a family of this node that are in care. The first may have ended before the others.
+    /// Returns the managed processes in a family of this node. The first process may have exited before the others.
     pub(super) fn cared_of(&self, first: &ProcessId) -> Vec<u32> {
         let is_first =
             |pid: &u32| self.care.get(*pid).is_some_and(|cared| cared.start_ticks == first.start_ticks);
@@ -172,12 +176,13 @@ impl Programs {
         std::iter::once(first.pid).filter(is_first).chain(others).collect()
     }
 
-    /// A process of this node has moved: its family is there at once, whatever its wardens have told before.
+    /// Records a completed migration of a process of this node. The new location applies immediately, overriding
+    /// earlier warden status.
     pub(super) fn has_moved(&mut self, pid: u32, first: (u32, u64), command: &str, report: &MoveReport) {
         let first_process =
             ProcessStatus { pid: first.0, local_pid: first.0, command: command.to_owned(), threads: 1 };
         let status = WardenStatus {
-            // Until the warden itself has been heard: no process has this number.
+            // Placeholder until the warden reports its status: no process has PID 0.
             pid: 0,
             key: KeyHash([0; 32]),
             role: WardenRole::Home,

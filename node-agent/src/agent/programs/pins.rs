@@ -1,4 +1,5 @@
-//! Which families stay where they are: `homing pin` holds a whole run, and a move by hand holds one family.
+//! Pins, which exclude families from automatic migration. `homing pin` pins a whole run; a manual migration pins one
+//! family.
 
 use machine::mark::Mark;
 use transport::ProcessId;
@@ -6,7 +7,7 @@ use transport::ProcessId;
 use super::Programs;
 
 impl Programs {
-    /// Returns whether a family must not migrate by load.
+    /// Returns whether a family is excluded from load balancing.
     pub(in crate::agent) fn is_pinned(&self, first: &ProcessId) -> bool {
         self.cared_of(first).into_iter().any(|pid| self.is_process_pinned(pid))
     }
@@ -30,7 +31,8 @@ impl Programs {
         self.cared_of(first).into_iter().for_each(|pid| self.care.pin(pid, stays));
     }
 
-    /// Pins the run of a family, or the family if it is in none. Unpinning clears whatever holds this family.
+    /// Pins the run of a family, or the family itself if it is in no run. Unpinning clears every pin that applies to
+    /// this family.
     pub(in crate::agent) fn pin_run(&mut self, first: &ProcessId, stays: bool) {
         let run = self.run_of_family(first);
         if let Some(run) = run {
@@ -45,7 +47,7 @@ impl Programs {
         }
     }
 
-    /// Returns whether the processes of a family may part, so that each migrates by its own load.
+    /// Returns whether a family may split, so that each of its processes is load-balanced separately.
     pub(in crate::agent) fn may_split(&self, first: &ProcessId) -> bool {
         let Some(mark) = self.run_of_family(first) else { return false };
         // A confined process never comes home, and splitting goes through home.
@@ -70,5 +72,5 @@ impl Programs {
     }
 }
 
-/// Readings are of different ages, so a reused PID could make the chain a cycle.
+/// Limit for walking up the parent chain. Readings differ in age, so a reused PID could make the chain a cycle.
 const ANCESTORS_MAX: usize = 64;

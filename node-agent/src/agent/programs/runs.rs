@@ -13,7 +13,7 @@ use machine::config::{self, ConfigError};
 use machine::mark::Mark;
 use serde::{Deserialize, Serialize};
 
-/// The runs of this node. Each has a file in the run directory for the next agent.
+/// The runs of this node. Each is saved in a file in the run directory, so that it survives a restart of the agent.
 #[derive(Debug)]
 pub(in crate::agent) struct Runs {
     dir: PathBuf,
@@ -25,17 +25,17 @@ pub(in crate::agent) struct Runs {
 #[serde(default)]
 pub(in crate::agent) struct Run {
     pub(in crate::agent) uid: u32,
-    /// Children that were started before this time do not belong to it.
+    /// Start time of the run, in clock ticks. Children that were started earlier do not belong to it.
     pub(in crate::agent) since_ticks: u64,
-    /// Only the first process is managed.
+    /// Whether only the first process is managed, not its descendants.
     pub(in crate::agent) is_alone: bool,
     pub(in crate::agent) is_pinned: bool,
     /// The run in which this one was started.
     pub(in crate::agent) outer: Option<Mark>,
     pub(in crate::agent) attempt: Option<Attempt>,
-    /// Name of the profile and directory, if it is confined.
+    /// Profile name and directory, if the run is confined.
     confinement: Option<(String, Vec<u8>)>,
-    /// CPU time that its processes have used at guests.
+    /// CPU time that the run's processes have used at guests.
     #[serde(skip)]
     pub(in crate::agent) away_cpu_ms: u64,
     #[serde(skip)]
@@ -47,11 +47,11 @@ pub(in crate::agent) struct Run {
 pub(in crate::agent) struct Attempt {
     pub(in crate::agent) task: TaskId,
     pub(in crate::agent) number: u32,
-    /// The task as users name it.
+    /// The task's ID as shown to users, such as `71_3`.
     pub(in crate::agent) label: String,
     /// PID and start time of the job's parent, which adopts orphans.
     pub(in crate::agent) subreaper: Option<(u32, u64)>,
-    /// The program has ended, and the run consists of its leftovers.
+    /// Whether the program has exited, so that the run consists only of leftover processes.
     pub(in crate::agent) is_over: bool,
 }
 
@@ -101,17 +101,18 @@ impl Runs {
         self.runs.iter().map(|(mark, run)| (*mark, run))
     }
 
-    /// Returns a run after adding `new` if there is none. Nothing is saved until it is [updated](Runs::update).
+    /// Returns the run with this mark, inserting `new` if there is none. Nothing is saved until it is
+    /// [updated](Runs::update).
     pub(in crate::agent) fn get_or_insert(&mut self, mark: Mark, new: Run) -> &mut Run {
         self.runs.entry(mark).or_insert(new)
     }
 
-    /// Changes a run and saves the change at once.
+    /// Changes a run and saves it immediately.
     pub(in crate::agent) fn update(&mut self, mark: Mark, change: impl FnOnce(&mut Run)) {
         if let Some(run) = self.runs.get_mut(&mark) {
             change(run);
             if let Err(error) = config::write_json(&file_of(&self.dir, mark), &(mark, run)) {
-                tracing::warn!("a restarted agent will not know this run: {error}");
+                tracing::warn!("cannot save the run, so it will be lost on restart: {error}");
             }
         }
     }
@@ -135,7 +136,7 @@ impl Runs {
         self.enclosing(mark).any(|(_, run)| run.is_pinned)
     }
 
-    /// Pins a run, or releases it and the runs that enclose it.
+    /// Pins a run, or unpins it together with the runs that enclose it.
     pub(in crate::agent) fn pin(&mut self, mark: Mark, is_pinned: bool) {
         let marks = self.enclosing(mark).take(if is_pinned { 1 } else { NESTING_MAX }).map(|(mark, _)| mark);
         for mark in marks.collect::<Vec<_>>() {
@@ -175,13 +176,15 @@ fn file_of(dir: &Path, mark: Mark) -> PathBuf {
     dir.join(format!("{mark}.json"))
 }
 
-/// Runs of one user, without those of jobs. Twice the limit on processes leaves room for runs that have just ended.
+/// Maximum number of runs per user, not counting jobs. Twice the limit on processes leaves space for runs that have
+/// just ended.
 const PER_USER_MAX: usize = 2 * super::care::PER_USER_MAX;
 
-/// A scan can miss a daemon that forks just then, so an empty run is kept for a few more scans.
+/// How long an empty run is kept. A scan can miss a daemon that is forking at that moment, so a few more scans are
+/// allowed.
 const EMPTY_MAX: Duration = Duration::from_secs(3);
 
-/// Users choose the outer run through their mark, so the chain could be a cycle.
+/// Maximum nesting depth of runs. Users choose the outer run through their mark, so the chain could be a cycle.
 const NESTING_MAX: usize = 16;
 
 #[cfg(test)]

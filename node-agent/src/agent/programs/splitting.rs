@@ -15,7 +15,7 @@ impl Agent {
     }
 
     pub(in crate::agent) fn update_splitting_of(&mut self, first: ProcessId) {
-        // Splitting goes through home, which must then be able to send the processes on.
+        // Splitting goes through home, so home must be allowed to send the processes out again.
         let is_open = self.balance(|balancer, context| balancer.sends_by_load(context));
         let splits = is_open && self.programs.may_split(&first);
         let socket = self.programs.nursery.home_socket(first.pid, first.start_ticks);
@@ -24,7 +24,7 @@ impl Agent {
         }
         tokio::spawn(async move {
             for _ in 0..ATTEMPTS_MAX {
-                // The wardens of earlier releases hang up, and never split.
+                // Wardens of earlier releases close the connection, and never split.
                 if !matches!(nursery::tell(&socket, &ToWarden::Split(splits)).await, Err(WardenError::Late)) {
                     return;
                 }
@@ -33,5 +33,5 @@ impl Agent {
     }
 }
 
-/// Each attempt waits a second for a busy warden.
+/// Attempts to notify a busy warden. Each waits about a second.
 const ATTEMPTS_MAX: u32 = 10;

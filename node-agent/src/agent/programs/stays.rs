@@ -13,18 +13,18 @@ use super::families::Families;
 use crate::agent::background::Background;
 use crate::agent::details::Stay;
 
-/// Measures the guests of this node.
+/// Measures the resource usage of the guest families on this node.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct GuestMeter {
     by_home: HashMap<NodeId, Background<Vec<(u32, Measured)>>>,
-    /// The last measurement of each stay, by guest warden.
+    /// The last memory measurement of each guest family, keyed by the PID of its guest warden.
     measured: HashMap<u32, Measured>,
-    /// Final figures, which are repeated until every home has had its turn.
+    /// Final figures of families that have left. They are repeated until every home has been sent a report.
     ended: Vec<(Stay, Instant)>,
 }
 
 impl GuestMeter {
-    /// Returns the figures of the current stays, and of those that ended within `repeat_for`.
+    /// Returns the usage of the current guest families, and of those that left within `repeat_for`.
     pub(in crate::agent) fn measure(
         &mut self,
         families: &Families,
@@ -92,7 +92,7 @@ impl GuestMeter {
 
 #[derive(Debug)]
 struct Measured {
-    /// The family's resident size at that time.
+    /// The family's resident size at the time of the measurement.
     resident_bytes: u64,
     bytes: u64,
 }
@@ -104,9 +104,9 @@ pub(in crate::agent) struct AwayAccounts(HashMap<ProcessId, Account>);
 #[derive(Debug)]
 struct Account {
     run: Option<Mark>,
-    /// The last CPU time of each stay, by guest and guest warden.
+    /// The last reported CPU time of each of the family's stays at a guest, keyed by the guest and its warden's PID.
     stays: HashMap<(NodeId, u32), u64>,
-    /// The last memory figure, and the node that it is from.
+    /// The last reported memory usage, and the node that reported it.
     memory: Option<(String, u64)>,
     last_away: Instant,
 }
@@ -124,7 +124,7 @@ impl AwayAccounts {
         (account.run, account.last_away) = (account.run.or(run), now);
     }
 
-    /// Closes the accounts whose final figures must have arrived.
+    /// Closes the accounts of families that have not been away for so long that their final figures must have arrived.
     pub(in crate::agent) fn close_old(&mut self) {
         self.0.retain(|_, account| account.last_away.elapsed() < ACCOUNT_KEPT);
     }
@@ -164,10 +164,10 @@ impl Programs {
     }
 }
 
-/// Measuring the guests of one home takes at most 2 % of a core.
+/// Measuring the guest processes of one home takes at most 2 % of a core.
 const MEMORY_DIVISOR: u32 = 50;
 
 const ACCOUNT_KEPT: Duration = Duration::from_secs(60);
 
-/// Stays of one family that are accounted.
+/// Maximum number of stays at guests that are accounted for one family.
 const STAYS_MAX: usize = 4096;

@@ -1,5 +1,6 @@
-//! What this node's wardens tell, and what they are told. One that is killed is noticed at once, and whoever deals with it
-//! hears of it: between the two wardens of a family only silence would tell it, and silence may be the network's.
+//! Polls this node's wardens and sends them notifications. The agent notices a killed warden immediately and notifies
+//! its peers. The family's other warden would otherwise see only silence, which it cannot distinguish from a network
+//! failure.
 
 use std::fs;
 use std::net::IpAddr;
@@ -22,15 +23,15 @@ use crate::agent::protocol::PeerRequest;
 use crate::agent::{Agent, Event};
 use crate::api::CAME_HOME;
 
-/// Asks a warden that was just started who it is, so that its end is noticed from now on.
+/// Requests the first status of a newly started warden, so that the agent can watch for its exit.
 pub(in crate::agent) async fn introduce(socket: PathBuf, events: mpsc::Sender<Event>) {
     for _ in 0..INTRODUCTIONS_MAX {
         match nursery::status(&socket).await {
             Err(WardenError::Gone) => return,
-            // A guest warden answers as soon as the home warden has come.
+            // A guest warden replies only once the home warden has connected.
             Err(_) => {}
             Ok(status) => {
-                // Without an agent there is nobody to tell.
+                // Sending fails only if the agent is shutting down.
                 let _ = events.send(Event::WardenAnswered { socket, status: Ok(status) }).await;
                 return;
             }
@@ -39,7 +40,7 @@ pub(in crate::agent) async fn introduce(socket: PathBuf, events: mpsc::Sender<Ev
 }
 
 impl Agent {
-    /// Asks every warden whose socket is there, also those that a former agent started.
+    /// Requests the status of every warden that has a socket, including those that a previous agent started.
     pub(in crate::agent) fn ask_wardens(&mut self) {
         for (pid, reason) in self.programs.nursery.losses() {
             let about = About::process(&self.node.me.name.clone(), pid);
@@ -58,7 +59,7 @@ impl Agent {
             tokio::spawn(async move {
                 let status = nursery::status(&socket).await;
                 let is_guest = status.as_ref().is_ok_and(|status| status.role == WardenRole::Guest);
-                // Without an agent there is nobody to tell.
+                // Sending fails only if the agent is shutting down.
                 let _ = events.send(Event::WardenAnswered { socket: socket.clone(), status }).await;
                 if is_guest {
                     let round_trips_per_s = nursery::partners(&socket).await;
@@ -68,7 +69,7 @@ impl Agent {
         }
     }
 
-    /// Takes in which programs have come home by themselves, whatever their wardens said last.
+    /// Records the programs that came home on their own, overriding the last status of their wardens.
     pub(in crate::agent) fn hear_of_homecomings(&mut self) {
         for Homecoming { pid, command, what } in self.programs.nursery.homecomings() {
             let (members, from) = (self.programs.families.members_of(pid), self.programs.residence(pid));
@@ -99,32 +100,33 @@ impl Agent {
                 }
             }
             Err(WardenError::Gone) => match self.programs.families.status(socket).map(|status| status.pid) {
-                // Its peers must hear of its death, also where a question finds it before the one who waits for it.
+                // Peers must be notified of the warden's death even if a status poll detects it before the pidfd
+                // watcher does.
                 Some(pid) if proc::process(pid).is_none_or(|process| process.zombie) => {
                     self.on_warden_ended(socket, pid);
                 }
-                // It is just ending.
+                // The warden is exiting.
                 Some(_) => {}
                 None => self.programs.nursery.sweep(socket),
             },
-            // It is busy, or about to end; the next second tells.
-            Err(error) => tracing::debug!("warden {}: {}", socket.display(), error.line()),
+            // The warden is busy or about to exit; the next poll will show which.
+            Err(error) => tracing::debug!("cannot get the status of warden {}: {}", socket.display(), error.line()),
         }
     }
 
-    /// Waits for the end of a warden that has just told who it is.
+    /// Spawns a task that waits for a warden to exit, using the PID from its first status.
     fn watch_warden(&self, socket: &Path, pid: u32) {
         let watched = pidfd::open(pid).map(readiness::readable);
         let (socket, events) = (socket.to_owned(), self.events.clone());
         tokio::spawn(async move {
             let is_gone = match watched {
                 Ok(Ok(watched)) => watched.readable().await.is_ok(),
-                // By now already.
+                // The warden has exited already.
                 Err(errno) => errno.is_death(),
                 Ok(Err(_)) => false,
             };
             if is_gone {
-                // Without an agent there is nobody to tell.
+                // Sending fails only if the agent is shutting down.
                 let _ = events.send(Event::WardenEnded { socket, pid }).await;
             }
         });
@@ -136,7 +138,8 @@ impl Agent {
             return;
         };
         self.programs.families.remove(socket);
-        // One that ends by itself takes its socket with it if it has told its peer; the next one may be there already.
+        // A warden that exits cleanly removes its socket once it has notified its peer. A new warden may already be
+        // listening on the same path.
         if !socket.exists() || nursery::is_served(socket) {
             return;
         }
@@ -145,12 +148,13 @@ impl Agent {
         let WardenStatus { role, process, key, home_name, at, .. } = status;
         let text = match role {
             WardenRole::Home if at == home_name => {
-                format!("{}: its home warden was killed; it goes on at home", process.pid)
+                format!("{}: its home warden was killed; the process continues at home", process.pid)
             }
-            WardenRole::Home => format!("{}: its home warden was killed, and it with it", process.pid),
+            WardenRole::Home => format!("{}: its home warden was killed, and so was the process", process.pid),
             WardenRole::Guest if was_alone => {
                 format!(
-                    "{} of {home_name}: ended here, since its home warden did not answer for the lease",
+                    "{} of {home_name}: terminated here because its home warden did not answer before \
+                     the lease expired",
                     process.pid
                 )
             }
@@ -162,17 +166,17 @@ impl Agent {
         for (_, connection) in concerned {
             let connection = connection.clone();
             tokio::spawn(async move {
-                // A peer that cannot be told finds out by the wardens' own connection.
+                // If the notification fails, the peer finds out when the connection between the wardens times out.
                 let _ = peers::ask(&connection, &PeerRequest::WardenGone { process, key }).await;
             });
         }
     }
 
-    /// A peer's warden of this key was killed: this node's wardens of the family are told. Of families at home elsewhere
-    /// only their home has something to say.
+    /// Handles a peer's report that its warden with this key was killed, by notifying this node's wardens of that
+    /// family. For a family whose home is another node, only that home's report is accepted.
     pub(in crate::agent) fn on_peer_warden_gone(&mut self, from: NodeId, process: ProcessId, key: KeyHash) {
         if ![self.node.me.id, from].contains(&process.home) {
-            tracing::warn!("{from} told of a warden of process {}, which is at home elsewhere", process.pid);
+            tracing::warn!("ignoring report from {from} about a warden of process {}, whose home is a third node", process.pid);
             return;
         }
         if process.home == self.node.me.id {
@@ -184,11 +188,12 @@ impl Agent {
                 .is_some_and(|family| family.status.at == node);
             let text = if away {
                 format!(
-                    "{}: its guest warden at {node} is gone; with its body there, it ends with status {JOB_LOST}",
+                    "{}: its guest warden at {node} is gone; the process was running there, so it \
+                     exits with status {JOB_LOST}",
                     process.pid
                 )
             } else {
-                format!("{}: its guest warden at {node} is gone before it went there", process.pid)
+                format!("{}: its guest warden at {node} is gone; the process had not migrated there yet", process.pid)
             };
             self.note(EventLevel::Warning, About::process(&self.node.me.name.clone(), process.pid), text);
         }
@@ -197,23 +202,24 @@ impl Agent {
         }
     }
 
-    /// A node has lost power, or all its processes in another way, and is back: nothing of what ran there is left, and its
-    /// wardens could tell nobody.
+    /// Handles a node that is back after losing power or otherwise losing all its processes. Nothing that ran there
+    /// survived, and its wardens could not notify their peers.
     pub(in crate::agent) fn on_node_restarted(&mut self, name: &str) {
-        let text = format!("{name} has restarted: its programs and the bodies there are gone");
+        let text = format!("{name} has restarted: its own programs and the guest processes there are lost");
         self.note(EventLevel::Warning, About::node(name), text);
         self.let_go_of(name);
     }
 
-    /// The agents have met: where that node is its wardens are, too, and this node's may be looking for them.
+    /// Sends a newly connected node's IP address to the local wardens, which may be trying to reach their peers on that
+    /// node.
     pub(in crate::agent) fn have_met(&self, name: &str, ip: IpAddr) {
         for socket in self.programs.nursery.sockets() {
             tell(socket, ToWarden::NodeAt { node: name.to_owned(), ip });
         }
     }
 
-    /// Whatever this node's wardens have to do with another node is over: its bodies count no more, and those of its
-    /// processes end here.
+    /// Notifies the local wardens that a node is gone. Bodies on that node are given up, and its guest processes on
+    /// this node are terminated.
     pub(in crate::agent) fn let_go_of(&self, name: &str) {
         for socket in self.programs.nursery.sockets() {
             tell(socket, ToWarden::NodeGone { node: name.to_owned() });
@@ -224,10 +230,10 @@ impl Agent {
 fn tell(socket: PathBuf, word: ToWarden) {
     tokio::spawn(async move {
         if let Err(error) = nursery::tell(&socket, &word).await {
-            tracing::debug!("warden {}: {}", socket.display(), error.line());
+            tracing::debug!("cannot notify warden {}: {}", socket.display(), error.line());
         }
     });
 }
 
-/// Each waits for a second at most.
+/// Attempts to get a new warden's first status. Each waits at most a second.
 const INTRODUCTIONS_MAX: u32 = 10;

@@ -1,5 +1,5 @@
-//! How much one node tells the others, and may tell this one: a report always fits a message, whatever its programs, guests
-//! and users are called and however many there are.
+//! Size limits for the reports that a node sends and accepts. A report always fits in one message, however many
+//! programs, guest processes and users there are and however long their names are.
 
 use transport::text::{Text, cut};
 use tui::model::{Flow, LoggedEvent, MoveInProgress, Process, ProcessRef};
@@ -9,14 +9,14 @@ use crate::agent::protocol::Report;
 use crate::view::PROCESSES_MAX;
 
 impl Report {
-    /// Without what is too much.
+    /// Truncates all lists and names in the report to their limits.
     #[must_use]
     pub(in crate::agent) fn bounded(mut self) -> Report {
         self.processes.truncate(PROCESSES_MAX);
         self.bodies.truncate(BODIES_MAX);
         self.flows.truncate(FLOWS_MAX);
         self.moves.truncate(MOVES_MAX);
-        // The latest are the last.
+        // The newest events are at the end, so drop from the front.
         let former_events = self.events.len().saturating_sub(OWN_EVENTS_MAX);
         self.events.drain(..former_events);
         for Process { command, user, home, at, .. } in &mut self.processes {
@@ -33,7 +33,7 @@ impl Report {
     }
 }
 
-/// An event whose texts have an end.
+/// Truncates the text and the names in an event to their limits.
 pub(in crate::agent) fn bounded(event: LoggedEvent) -> LoggedEvent {
     let short = |mut name: String| {
         cut(&mut name, NAME_BYTES_MAX);
@@ -43,16 +43,16 @@ pub(in crate::agent) fn bounded(event: LoggedEvent) -> LoggedEvent {
     LoggedEvent { process, node: event.node.map(short), text: Text::from(event.text).into(), ..event }
 }
 
-/// A node's name has less, and most users' names.
+/// Maximum length of a name in a report. All node names and most user names are shorter.
 const NAME_BYTES_MAX: usize = 64;
 
-/// Processes of other nodes that compute at one.
+/// Maximum number of guest processes in a report.
 const BODIES_MAX: usize = 2048;
 
-/// Other nodes with which one has traffic.
+/// Maximum number of flows to other nodes in a report.
 const FLOWS_MAX: usize = 256;
 
-/// Moves that are under way from one node.
+/// Maximum number of migrations in progress in a report.
 const MOVES_MAX: usize = 256;
 
 #[cfg(test)]
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
     use crate::agent::protocol::{BodySample, NodeSample, PeerRequest};
 
-    /// One that could not be read would cost the node its connections.
+    /// A report that peers could not decode would cost the node its connections.
     #[test]
     fn a_report_of_everything_there_can_be_is_read_by_others() {
         let long = || "€".repeat(20_000);

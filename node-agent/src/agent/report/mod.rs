@@ -1,4 +1,4 @@
-//! What this node tells the others of itself, once a second.
+//! Builds the status report that this node sends to its peers once a second.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Instant;
@@ -18,20 +18,20 @@ use sample::Sampler;
 pub(super) mod bounds;
 mod sample;
 
-/// What this node tells of itself.
+/// Builds this node's status reports.
 #[derive(Debug)]
 pub(super) struct Reporter {
     pub(super) sampler: Sampler,
-    /// What it has told last.
+    /// The most recent report.
     pub(super) report: Report,
     pub(super) load_history: Vec<f32>,
 }
 
 impl Reporter {
-    /// For an agent that was started at this time.
+    /// Creates a reporter for an agent whose start time is `incarnation`.
     ///
     /// # Errors
-    /// When `/proc` tells nothing.
+    /// If `/proc` cannot be read.
     pub(super) fn new(incarnation: u64) -> Result<Reporter, sysinfo::Error> {
         let report = Report {
             incarnation,
@@ -45,7 +45,7 @@ impl Reporter {
         Ok(Reporter { sampler: Sampler::new()?, report, load_history: Vec::new() })
     }
 
-    /// What is going on here now.
+    /// Builds a new report from the current state of the node.
     pub(super) fn look(
         &mut self,
         programs: &mut Programs,
@@ -74,7 +74,8 @@ impl Reporter {
         }
     }
 
-    /// The last report, with what has changed since: who asks after a move wants to see it.
+    /// Returns the last report, updated with new processes and current locations, so that a query right after a
+    /// migration shows its result.
     pub(super) fn look_again(
         &mut self,
         programs: &mut Programs,
@@ -95,7 +96,7 @@ impl Reporter {
         report
     }
 
-    /// A process whose home this is, as home knows it.
+    /// Builds the row for a process whose home is this node.
     fn home_row(
         &mut self,
         programs: &mut Programs,
@@ -155,13 +156,14 @@ impl Reporter {
     }
 }
 
-/// The processes in care, and the children of families, which are in care as long as their warden knows them.
+/// Returns the PIDs of the managed processes, and of the children in families that are away, which count as managed
+/// while their warden lists them.
 fn own_pids(programs: &Programs) -> Vec<u32> {
     let families = programs.families.homes().flat_map(|family| pids(&family.status));
     let others = families.filter(|pid| programs.care.get(*pid).is_none());
     let mut pids: Vec<u32> = programs.care.pids().into_iter().chain(others).collect();
     if pids.len() > view::PROCESSES_MAX {
-        // The list will be cut, so users take turns in it.
+        // The list will be truncated, so interleave the users to give each a fair share.
         let mut counts = HashMap::new();
         let mut turn = |pid| {
             *counts
@@ -176,7 +178,7 @@ fn own_pids(programs: &Programs) -> Vec<u32> {
     pids
 }
 
-/// Where a process of this node is now, as far as its warden has told.
+/// Returns the location of a process of this node, as last reported by its warden.
 fn place(programs: &Programs, moves: &Moves, pid: u32) -> Whereabouts {
     let family = programs.families.of_home_pid(pid);
     let at = family.map_or(&programs.nursery.node_name, |family| &family.status.at).clone();
@@ -200,11 +202,11 @@ fn flow(programs: &Programs, family: &Family) -> Flow {
     }
 }
 
-/// Where a process is.
+/// The location and migration state of a process.
 struct Whereabouts {
     at: String,
     state: ProcessState,
-    /// 0 at home.
+    /// The family's epoch, or 0 if the process is at home.
     epoch: u64,
 }
 

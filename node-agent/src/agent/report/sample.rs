@@ -1,4 +1,4 @@
-//! How busy this node and its processes are.
+//! Samples the CPU and memory usage of this node and its processes.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -8,7 +8,7 @@ use sysinfo::{MemoryRefreshKind, System};
 
 use crate::agent::protocol::NodeSample;
 
-/// Remembers what the last look saw, since a load is a difference.
+/// Keeps the previous samples, since CPU usage is computed from the difference between two.
 #[derive(Debug)]
 pub(in crate::agent) struct Sampler {
     system: System,
@@ -25,22 +25,22 @@ struct LastSample {
 }
 
 impl Sampler {
-    /// Takes the first look.
+    /// Creates a sampler and takes the first sample.
     ///
     /// # Errors
-    /// When `/proc` tells nothing.
+    /// If `/proc` cannot be read.
     pub(in crate::agent) fn new() -> Result<Sampler, sysinfo::Error> {
         let mut system = System::new()?;
         system.refresh_cpu_usage();
         Ok(Sampler { system, ticks: HashMap::new(), round: 0 })
     }
 
-    /// Looks at the node; called once a second.
+    /// Samples the whole node. Called once a second.
     pub(in crate::agent) fn node(&mut self) -> NodeSample {
         self.system.refresh_cpu_usage();
         self.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
         self.round += 1;
-        // A process that was not looked at in the last rounds is gone.
+        // A process that was not sampled in the last few rounds has exited.
         self.ticks.retain(|_, seen| seen.round + ROUNDS_KEPT > self.round);
         let total = self.system.total_memory();
         NodeSample {
@@ -53,7 +53,7 @@ impl Sampler {
         }
     }
 
-    /// The processor time that a process uses, 100 for one whole processor; 0 at the first look.
+    /// Returns the CPU usage of a process, where 100 is one full core. The first sample of a process returns 0.
     pub(in crate::agent) fn cpu_percent(&mut self, process: &proc::Process, now: Instant) -> f32 {
         let round = self.round;
         let first = LastSample { at: now, cpu_ticks: process.cpu_ticks, cpu_percent: 0.0, round };
@@ -62,7 +62,7 @@ impl Sampler {
         let elapsed = now.duration_since(seen.at).as_secs_f32();
         if elapsed >= ELAPSED_MIN_S {
             let ticks = process.cpu_ticks.saturating_sub(seen.cpu_ticks);
-            #[expect(clippy::cast_precision_loss, reason = "a share needs no more than 24 bits")]
+            #[expect(clippy::cast_precision_loss, reason = "a percentage needs no more than 24 bits")]
             let busy = ticks as f32 / TICKS_PER_S as f32;
             *seen = LastSample {
                 at: now,
@@ -75,10 +75,10 @@ impl Sampler {
     }
 }
 
-/// Below this, one clock tick more or less would look like a load.
+/// Minimum interval between samples. Below it, a single clock tick would distort the result.
 const ELAPSED_MIN_S: f32 = 0.5;
 
-/// Rounds for which a process that nobody looks at is remembered.
+/// Number of rounds for which the sample of a process is kept without being refreshed.
 const ROUNDS_KEPT: u64 = 3;
 
 #[cfg(test)]
@@ -97,11 +97,11 @@ mod tests {
         assert_eq!(
             sampler.cpu_percent(&process, start + Duration::from_millis(100)),
             0.0,
-            "too early to tell"
+            "the interval is too short for a new sample"
         );
         assert_eq!(sampler.cpu_percent(&process, start + Duration::from_secs(1)), 150.0);
         process.start_ticks += 1;
-        assert_eq!(sampler.cpu_percent(&process, start + Duration::from_secs(1)), 0.0, "another process");
+        assert_eq!(sampler.cpu_percent(&process, start + Duration::from_secs(1)), 0.0, "a reused PID should start with a fresh sample");
     }
 
     #[test]

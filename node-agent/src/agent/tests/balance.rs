@@ -1,4 +1,4 @@
-//! What an agent answers those who want a family to move by load.
+//! Tests of an agent's replies to load-balancing requests.
 
 use cluster::membership::node_number;
 use policy::balance::desk::Refusal;
@@ -23,7 +23,7 @@ fn facts(home: NodeId, pid: u32) -> Facts {
     }
 }
 
-/// A node with one processor that six programs want.
+/// Returns the load of a node with one core and six runnable programs.
 fn crowded() -> LoadEntry {
     let node = NodeLoad::new(NodeNumber(0x0202_0202), 1.0, 1.0, 1000.0).unwrap();
     LoadEntry::of(&node.loaded(6.0, 10.0).unwrap())
@@ -59,7 +59,7 @@ async fn room_is_promised_to_the_home_of_a_family_and_counts_at_once() {
     assert!(first.promise.is_ok_and(|estimate| estimate.worth_it()), "{first:?}");
     assert_eq!(first.load.demand_x16, refused.load.demand_x16 + 16);
     let repeated = room(&mut agent, BRAVO, 7).await;
-    assert_eq!(repeated.load.demand_x16, first.load.demand_x16, "asking twice takes one place");
+    assert_eq!(repeated.load.demand_x16, first.load.demand_x16, "a repeated request should reserve only one slot");
     assert!(room(&mut agent, BRAVO, 8).await.promise.is_ok());
     assert_eq!(room(&mut agent, BRAVO, 9).await.promise, Err(Refusal::NoSlot));
 }
@@ -69,7 +69,7 @@ async fn a_new_program_must_gain_here_what_its_home_can_have_elsewhere() {
     let Lone { mut agent, queue: _queue, process: _, _dir } = alpha();
     agent.handle(Event::Second);
     agent.handle(Event::Due);
-    // At home it takes seven seconds for each CPU-second. Nobody can ask for less than nothing.
+    // At home the program needs seven seconds per CPU-second. A negative or NaN minimum benefit counts as zero.
     for (benefit_min_s, is_taken) in [(60.0, false), (0.0, true), (-60.0, true), (f64::NAN, true)] {
         let answer = room_for(&mut agent, BRAVO, 7, Cause::Start, benefit_min_s).await;
         let refused = answer.promise.err();
@@ -77,7 +77,7 @@ async fn a_new_program_must_gain_here_what_its_home_can_have_elsewhere() {
     }
 }
 
-/// The target reckons with what it is told of home, which is rounded.
+/// The target computes with the rounded load that home reports, so home must use the same values.
 #[tokio::test]
 async fn home_reckons_with_the_numbers_that_it_tells() {
     let Lone { mut agent, queue: _queue, process: _, _dir } = alpha();
@@ -126,7 +126,7 @@ async fn who_was_moved_by_hand_stays_until_unpinned() {
     alpha.agent.programs.care.take(&alpha.process.clone());
     assert!(is_free(&mut alpha.agent, &process));
     alpha.agent.has_moved(process, "bravo", &MoveReport::default(), false);
-    assert!(is_free(&mut alpha.agent, &process), "it moved by load");
+    assert!(is_free(&mut alpha.agent, &process), "an automatic migration should not pin the process");
     alpha.agent.has_moved(process, "bravo", &MoveReport::default(), true);
     assert!(!is_free(&mut alpha.agent, &process));
     let mut responses = alpha.ask(Request::Pin { pid: process.pid, stays: false });

@@ -1,4 +1,4 @@
-//! A member with a valid certificate that says what is not its business.
+//! Tests with a malicious member that has a valid certificate but oversteps its permissions.
 
 use std::net::{SocketAddr, UdpSocket};
 
@@ -18,7 +18,7 @@ use super::super::protocol::{Hello, Machine, NodeSample, Report};
 use super::*;
 use crate::api::client::Client;
 
-/// An agent that serves, and the connection of a member that no agent of ours runs.
+/// A running agent (alpha) and the endpoint of a malicious member (mallory) that the test controls.
 struct Attacked {
     alpha: Member,
     mallory: Member,
@@ -34,7 +34,7 @@ impl Attacked {
         Attacked::start_as(false).await
     }
 
-    /// With a server that holds the authority, and has agreed on who belongs to the cluster.
+    /// Starts the agent as a Raft server that holds the CA key and has a committed membership.
     async fn start_server() -> (Attacked, Connection) {
         Attacked::start_as(true).await
     }
@@ -107,11 +107,11 @@ impl Attacked {
         })
     }
 
-    /// What the agent's own users see: the names of the nodes, and how many processes of other nodes.
+    /// Returns what the agent's local users see: the node names and the number of processes.
     async fn view(&self) -> (Vec<String>, usize) {
         let mut client = Client::connect(&self.socket).await.unwrap();
         let asked = client.ask(&Request::View { all: false }, |_, _| {}).await.unwrap();
-        let Response::View(view) = asked else { panic!("no view") };
+        let Response::View(view) = asked else { panic!("expected a View response") };
         (view.nodes.into_iter().map(|node| node.name).collect(), view.processes.len())
     }
 }
@@ -122,7 +122,7 @@ impl Drop for Attacked {
     }
 }
 
-/// What is not its own it neither offers nor takes.
+/// A member may offer only its own families, and only within the node's limits.
 #[tokio::test]
 async fn a_member_has_a_say_about_its_own_families_only() {
     let (attacked, connection) = Attacked::start().await;
@@ -150,7 +150,7 @@ async fn a_member_has_a_say_about_its_own_families_only() {
     }
 }
 
-/// Neither another name nor another node's rows nor the death of another node's wardens.
+/// A member cannot claim another name or ID, or report the death of another node's wardens.
 #[tokio::test]
 async fn a_member_speaks_for_itself_only() {
     let (attacked, connection) = Attacked::start().await;
@@ -170,7 +170,7 @@ async fn a_member_speaks_for_itself_only() {
     assert_eq!(attacked.view().await, (vec!["alpha".to_owned()], 0));
 }
 
-/// Whom the cluster has not taken in, nobody believes in on one member's word.
+/// A node that the cluster has not admitted is not accepted just because one member lists it.
 #[tokio::test]
 async fn a_member_makes_no_members() {
     let (attacked, connection) = Attacked::start_server().await;
@@ -178,15 +178,16 @@ async fn a_member_makes_no_members() {
     let machine = Machine::of_this_process().unwrap();
     let hello = Hello { member: attacked.mallory.clone(), machine, members: vec![ghost], signs: true };
     assert!(matches!(ask(&connection, &PeerRequest::Hello(hello.clone())).await, Ok(PeerResponse::Hello(_))));
-    // The first one may have been asked before he was known.
+    // Send `Hello` again: the first may have been handled before the member was known.
     let Ok(PeerResponse::Hello(known)) = ask(&connection, &PeerRequest::Hello(hello)).await else {
-        panic!("no answer")
+        panic!("expected a Hello response")
     };
     assert!(known.members.iter().all(|member| member.name != "ghost"), "{known:?}");
     assert_eq!(attacked.view().await.0, ["alpha", "mallory"]);
 }
 
-/// Neither a member's events nor what a stranger calls himself keep the agent from telling of itself.
+/// Neither oversized events from a member nor an oversized name in a join request may keep the agent from sending its
+/// reports.
 #[tokio::test]
 async fn long_texts_cut_nobody_off() {
     let (attacked, connection) = Attacked::start_server().await;
@@ -222,7 +223,7 @@ async fn long_texts_cut_nobody_off() {
         loop {
             let mut client = Client::connect(&attacked.socket).await.unwrap();
             let asked = client.ask(&Request::View { all: false }, |_, _| {}).await.unwrap();
-            let Response::View(view) = asked else { panic!("no view") };
+            let Response::View(view) = asked else { panic!("expected a View response") };
             if view.events.iter().any(|event| event.text.contains("asked to join and was refused")) {
                 return;
             }
@@ -232,8 +233,7 @@ async fn long_texts_cut_nobody_off() {
     assert!(connection.end().is_none(), "{:?}", connection.end());
 }
 
-/// Requests that there are not, more streams than there may be, and connection upon connection: the agent answers its
-/// users all the while.
+/// The agent keeps serving its users despite unknown requests, too many streams and a flood of connections.
 #[tokio::test]
 async fn a_member_cannot_exhaust_an_agent() {
     let (attacked, first) = Attacked::start().await;
@@ -245,25 +245,25 @@ async fn a_member_cannot_exhaust_an_agent() {
     let mut open = Vec::new();
     while let Ok(stream) = timeout(QUIET, first.open(Channel::Agent)).await {
         open.push(stream.unwrap());
-        assert!(open.len() <= STREAMS_MAX, "no limit to streams");
+        assert!(open.len() <= STREAMS_MAX, "the number of streams is not limited");
     }
-    assert!(open.len() > STREAMS_MAX / 2, "{} streams", open.len());
+    assert!(open.len() > STREAMS_MAX / 2, "only {} streams could be opened", open.len());
 
     let mut others = Vec::new();
     for _ in 0..8 {
         others.push(attacked.dial().await);
     }
-    // None of them says which machine it is.
+    // None of these connections identifies its machine, so the agent closes them all.
     for other in others {
         timeout(LIMIT, other.closed()).await.unwrap();
     }
     assert_eq!(attacked.view().await.0, ["alpha"]);
 }
 
-/// `Limits::AGENT` of the transport.
+/// The stream limit in the transport's `Limits::AGENT`.
 const STREAMS_MAX: usize = 1_024;
 
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// A stream that may be opened is opened at once.
+/// Opening a stream takes longer than this only if the stream limit has been reached.
 const QUIET: Duration = Duration::from_secs(1);

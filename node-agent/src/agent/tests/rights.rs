@@ -1,4 +1,4 @@
-//! Everybody who can ask an agent gets what the table says, and no more.
+//! Tests that every kind of caller gets exactly the permissions in the table.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -15,7 +15,7 @@ async fn the_table_holds_for_every_request() {
     let mut alpha = alpha();
     let mut sleeper = Command::new("sleep").arg(SECRET).uid(OWNER).gid(OWNER).spawn().unwrap();
     let pid = sleeper.id();
-    // Whoever started it goes on before its arguments are there.
+    // `spawn` can return before the child's arguments are visible in `/proc`.
     while !proc::command_line(&proc::process(pid).unwrap()).contains(SECRET) {
         std::thread::yield_now();
     }
@@ -39,14 +39,14 @@ async fn the_table_holds_for_every_request() {
         for (action, request) in requests {
             let what = format!("{standing:?} {request:?}");
             let response = alpha.ask_as(caller, request).await;
-            // This node signs no certificates, whoever asks.
+            // This node has no CA key, so that error does not depend on the caller.
             let is_refused = matches!(&response, Response::Failed(why) if why.code == ExitCode::NotAllowed
-                && !why.to_string().contains("does not hold the cluster's authority"));
+                && !why.to_string().contains("does not have the cluster's CA key"));
             seen.push((what, action.is_allowed(standing), !is_refused, response));
         }
         for all in [false, true] {
             let Response::View(view) = alpha.ask_as(caller, Request::View { all }).await else {
-                panic!("no view")
+                panic!("expected a View response")
             };
             let listed = view.processes.iter().find(|process| process.pid == pid);
             let reads = listed.is_some_and(|process| process.command.contains(SECRET));
@@ -63,7 +63,7 @@ async fn the_table_holds_for_every_request() {
     for (what, expected, allowed, response) in seen {
         assert_eq!(allowed, expected, "{what}: {response:?}");
     }
-    // What every other node hears.
+    // Check the report that all other nodes receive.
     assert_eq!(Action::List.is_allowed(Standing::Node), told.is_some());
     assert_eq!(Action::ReadCommand.is_allowed(Standing::Node), told.unwrap().command.contains(SECRET));
 }

@@ -1,4 +1,4 @@
-//! The grammar of the verbs about the cluster itself: who founds it, who joins, who is let in.
+//! Arguments of the verbs that create, join and administer a cluster.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use machine::config;
 use super::ReadArgs;
 use crate::cli::values;
 
-/// `homing init`.
+/// Arguments of `homing init`.
 #[derive(Debug, Args)]
 pub struct InitArgs {
     /// This node's name [default: the host name]
@@ -20,114 +20,115 @@ pub struct InitArgs {
     /// The cluster's name
     #[arg(long, default_value = "lab", value_parser = config::node_name)]
     pub cluster: String,
-    /// Where the agent listens and where others reach it (UDP), such as 10.0.0.1:7749 [default: every address]
+    /// UDP address that the agent listens on and advertises, such as 10.0.0.1:7749 [default: every address]
     #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
     pub listen: Option<SocketAddr>,
-    /// Where others reach it if that is elsewhere, as behind a router that forwards its ports
+    /// Address to advertise to other nodes instead, such as that of a NAT router that forwards this node's UDP ports
     #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
     pub announce: Option<SocketAddr>,
-    /// How long the printed join token holds
+    /// How long the printed join token is valid
     #[arg(long, value_name = "TIME", value_parser = values::duration, default_value = "1h")]
     pub ttl: Duration,
 }
 
-/// `homing join`.
+/// Arguments of `homing join`.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// The node that printed the token: its address or host name, with :PORT if it is not 7749
+    /// Address or host name of the node that printed the token, with :PORT if that is not 7749
     #[arg(value_parser = HostPort::parse)]
     pub addr: HostPort,
-    /// What `homing init` or `homing token create` printed there, or `-` to read it from standard input: other users of
-    /// this machine see arguments
+    /// Join token from `homing init` or `homing token create`. Use `-` to read it from standard input, since other
+    /// users of this machine can see arguments
     #[arg(required_unless_present = "token_file")]
     pub token: Option<String>,
-    /// Read it from this file, which may also hold the whole printed line
+    /// Read the token from this file, which may also contain the whole printed `homing join` command
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
     /// This node's name [default: the host name]
     #[arg(long, value_parser = config::node_name)]
     pub name: Option<String>,
-    /// Where the agent listens and where others reach it (UDP) [default: every address]
+    /// UDP address that the agent listens on and advertises [default: every address]
     #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
     pub listen: Option<SocketAddr>,
-    /// Where others reach it if that is elsewhere, as behind a router that forwards its ports
+    /// Address to advertise to other nodes instead, such as that of a NAT router that forwards this node's UDP ports
     #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
     pub announce: Option<SocketAddr>,
 }
 
-/// `homing token`.
+/// Subcommands of `homing token`.
 #[derive(Debug, Subcommand)]
 pub enum TokenVerb {
-    /// Print a token that adds one machine
+    /// Print a single-use token that lets one machine join
     Create {
-        /// How long it holds
+        /// How long the token is valid
         #[arg(long, value_name = "TIME", value_parser = values::duration, default_value = "1h")]
         ttl: Duration,
-        /// What the machine becomes: a server also keeps what the cluster agrees on
+        /// Role of the machine that joins with this token
         #[arg(long, value_enum, default_value_t = TokenRole::Node)]
         role: TokenRole,
     },
-    /// List tokens that can still be used
+    /// List the tokens that are still valid
     List(ReadArgs),
-    /// Make a token useless
+    /// Revoke a token
     Revoke {
-        /// Its id, as `list` prints it
+        /// ID of the token, as printed by `homing token list`
         id: String,
     },
 }
 
-/// What a join token makes of its user.
+/// The role that a join token gives to the joining machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum TokenRole {
     /// A node that runs programs
     Node,
-    /// A node that also keeps what the cluster agrees on
+    /// A node that also stores the cluster's replicated state, as a Raft server
     Server,
 }
 
-/// `homing node`.
+/// Subcommands of `homing node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeVerb {
-    /// Remove a node for good; it returns only by joining anew
+    /// Remove a node permanently; it can return only by joining again
     Revoke {
-        /// Its name
+        /// Name of the node
         #[arg(value_parser = values::node)]
         name: String,
-        /// Also if programs or jobs end with it, as for a machine that is stolen
+        /// Remove the node even if that terminates programs or jobs, such as when the machine was stolen
         #[arg(long)]
         now: bool,
     },
 }
 
-/// `homing leave`.
+/// Arguments of `homing leave`.
 #[derive(Debug, Args)]
 pub struct LeaveArgs {
-    /// Only forget the cluster, without a word to it: for a node that was removed, or that nobody knows any more
+    /// Only delete the local membership data, without notifying the cluster. For a node that was already removed, or
+    /// whose cluster no longer knows it
     #[arg(long)]
     pub force: bool,
 }
 
-/// `homing ca`.
+/// Subcommands of `homing ca`.
 #[derive(Debug, Subcommand)]
 pub enum CaVerb {
-    /// Tell by which authority nodes know each other, and who is waited for while another one takes over
+    /// Show the cluster's CA and, during a rotation, the nodes that it is waiting for
     Show(ReadArgs),
-    /// Have another authority take over, such as after its key was stolen; programs go on undisturbed. A node whose own key was
-    /// stolen is to be revoked instead
+    /// Replace the CA, such as after its key was stolen; running programs are not affected. If a node's own key was
+    /// stolen, revoke that node instead
     Rotate(RotateArgs),
 }
 
-/// `homing ca rotate`.
+/// Arguments of `homing ca rotate`.
 #[derive(Debug, Args)]
 pub struct RotateArgs {
-    /// Do not wait until every node has followed
+    /// Do not wait until every node has switched to the new CA
     #[arg(long)]
     pub no_wait: bool,
 }
 
-/// `homing raft`.
+/// Subcommands of `homing raft`.
 #[derive(Debug, Subcommand)]
 pub enum RaftVerb {
-    /// Tell who leads, who votes, and how far each server is
+    /// Show the Raft leader, the voters and each server's log position
     Status(ReadArgs),
 }

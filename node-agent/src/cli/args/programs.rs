@@ -1,4 +1,4 @@
-//! The grammar of the verbs that start, list and move programs.
+//! Arguments of the verbs that start, list and migrate programs.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -9,17 +9,18 @@ use migration::cpu::Level;
 
 use crate::cli::values;
 
-/// `homing run`.
+/// Arguments of `homing run`.
 #[derive(Debug, Args)]
 pub struct RunArgs {
-    /// What it may do on this machine while it is away, whoever is root there: `compute` works with what it has open;
-    /// `files` also uses the files below the directory where it is started, and reads /usr, /etc and /opt. No new
-    /// connections, no signals to others, no other programs; and it does not come back
+    /// Limit what the program can do on this machine while it runs elsewhere, even if root on that node is hostile.
+    /// `compute` allows only descriptors that are already open; `files` also allows files below the starting directory,
+    /// and reading /usr, /etc and /opt. Both forbid new connections, signals to other processes and executing other
+    /// programs. A confined program cannot migrate back home
     #[arg(long, value_name = "PROFILE")]
     pub confine: Option<Profile>,
-    /// Let it use no processor features beyond this level, x86-64-v2 or x86-64-v3, so that it can move to older
-    /// machines. That holds for the C library and what follows it; a static program is not held, and one that asks
-    /// the processor itself (OpenSSL, numpy, Go, Java) needs its own switch or may end there by SIGILL
+    /// Hide CPU features above this level, x86-64-v2 or x86-64-v3, so that the program can migrate to older machines.
+    /// This covers the C library and code that relies on it, but not static programs. Code that queries CPUID itself
+    /// (OpenSSL, numpy, Go, Java) needs its own setting, or it may die of SIGILL there
     #[arg(long, value_name = "LEVEL", value_parser = values::level)]
     pub cpu_baseline: Option<Level>,
     /// Manage this one process only, not the processes that it starts
@@ -30,76 +31,76 @@ pub struct RunArgs {
     pub command: Vec<OsString>,
 }
 
-/// `homing ps`.
+/// Arguments of `homing ps`.
 #[derive(Debug, Args)]
 pub struct PsArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
-    /// Also list what was never started or moved by homing
+    /// Also list processes that homing has never started or migrated
     #[arg(long)]
     pub all: bool,
-    /// Print again every second
+    /// Refresh the list every second
     #[arg(short, long)]
     pub watch: bool,
 }
 
-/// `homing move`.
+/// Arguments of `homing move`.
 #[derive(Debug, Args)]
 pub struct MoveArgs {
-    /// The process, by its PID at home; with -j a job, by its number or name
+    /// PID of the process at its home, or with -j the number or name of a job
     #[arg(value_name = "PID|JOB")]
     pub what: String,
-    /// The node's name, or `home`
+    /// Name of the destination node, or `home`
     #[arg(value_name = "NODE|home", value_parser = values::node)]
     pub to: String,
-    /// Only tell what would be done
+    /// Only show what would be done
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not wait until the move is done
+    /// Do not wait for the migration to complete
     #[arg(long, conflicts_with = "dry_run")]
     pub no_wait: bool,
-    /// Move all processes of a submitted job
+    /// Migrate all processes of a submitted job
     #[arg(short, long)]
     pub job: bool,
 }
 
-/// `homing testload`.
+/// Arguments of `homing testload`.
 #[derive(Clone, Debug, Args)]
 pub struct TestloadArgs {
-    /// Compute as much as takes so much processor time on this machine, such as 30s, and end
+    /// Do the amount of work that takes this much CPU time on this machine, such as 30s, then exit
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     pub cpu: Option<Duration>,
-    /// End after this time in any case
+    /// Exit after this time, even if the work is not finished
     #[arg(long = "for", value_name = "TIME", value_parser = values::duration)]
     pub limit: Option<Duration>,
-    /// Hold so much memory, and look at it again and again
+    /// Allocate this much memory and read it repeatedly
     #[arg(long, value_name = "SIZE", value_parser = values::size, default_value = "0")]
     pub mem: u64,
-    /// Change so much of it each second
+    /// Modify this much of the memory each second
     #[arg(long, value_name = "SIZE", value_parser = values::size, default_value = "0", requires = "mem")]
     pub dirty: u64,
-    /// Read so much from a file each second
+    /// Read this much from a file each second
     #[arg(long, value_name = "SIZE", value_parser = values::size, default_value = "0")]
     pub read: u64,
-    /// Write so much to a file each second
+    /// Write this much to a file each second
     #[arg(long, value_name = "SIZE", value_parser = values::size, default_value = "0")]
     pub write: u64,
 }
 
-/// `homing pin` and `unpin`.
+/// Arguments of `homing pin` and `homing unpin`.
 #[derive(Debug, Args)]
 pub struct PinArgs {
-    /// Any process of the run or job, by its PID at home
+    /// PID at home of any process of the run or job
     pub pid: u32,
 }
 
-/// `homing why`.
+/// Arguments of `homing why`.
 #[derive(Debug, Args)]
 pub struct WhyArgs {
-    /// The process, by its PID at home
+    /// PID of the process at its home
     pub pid: u32,
-    /// Only this node
+    /// Check only this node
     #[arg(value_parser = values::node)]
     pub node: Option<String>,
     /// Print JSON

@@ -107,7 +107,7 @@ fn verbs_and_flags_are_understood() {
     }
 }
 
-/// Whoever mistypes an option hears of it, and of the one that he meant.
+/// A mistyped option produces an error that names it and suggests the intended one.
 #[test]
 fn no_option_is_taken_for_a_program() {
     for (line, wrong, right) in [
@@ -145,6 +145,6 @@ fn no_option_is_taken_for_a_program() {
 #[test]
 fn a_program_keeps_its_own_flags() {
     let cli = Cli::try_parse_from(["homing", "run", "--", "grep", "--json", "-q", "--", "x"]).unwrap();
-    let Verb::Run(run) = cli.verb else { panic!("not run") };
+    let Verb::Run(run) = cli.verb else { panic!("expected the run verb") };
     assert_eq!(run.command, ["grep", "--json", "-q", "--", "x"]);
 }

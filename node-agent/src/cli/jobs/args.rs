@@ -1,4 +1,4 @@
-//! The grammar of the verbs about submitted jobs.
+//! Arguments of the verbs for submitted jobs.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -9,164 +9,167 @@ use cluster::queue::{Array, PRIORITY_MAX, RETRIES_MAX, Restart};
 
 use crate::cli::values::{self, Memory};
 
-/// `homing submit`.
+/// Arguments of `homing submit`.
 #[derive(Clone, Debug, Default, Args)]
 #[command(group = ArgGroup::new("what").required(true).args(["command", "batch"]))]
 pub struct SubmitArgs {
-    /// Call it so; jobs can be named by it as long as they are not over. `_` counts as `-`
+    /// Name of the job, usable instead of its number until it finishes; `_` is replaced by `-`
     #[arg(long)]
     pub name: Option<String>,
-    /// Run many tasks, such as 0-99, 0-99%8 (8 at a time), 0-90:10 or 1,2,3; each finds its index in HOMING_TASK
+    /// Run an array of tasks, such as 0-99, 0-99%8 (8 at a time), 0-90:10 or 1,2,3; each gets its index in HOMING_TASK
     #[arg(long, value_name = "A-B[:STEP][%N]")]
     pub array: Option<Array>,
-    /// Start before jobs of a smaller priority [default: 50]
+    /// Priority; jobs with a higher value start first [default: 50]
     #[arg(long, value_name = "0-100", value_parser = clap::value_parser!(u8).range(0..=i64::from(PRIORITY_MAX)))]
     pub priority: Option<u8>,
-    /// Start when these jobs are done; if one fails, this one is cancelled
+    /// Start after these jobs have succeeded; if one fails, this job is cancelled
     #[arg(long, value_name = "JOB", value_delimiter = ',', value_parser = values::job)]
     pub after: Vec<String>,
-    /// Start when these jobs are over, whether they fail or not
+    /// Start after these jobs have finished, whether or not they succeeded
     #[arg(long, value_name = "JOB", value_delimiter = ',', value_parser = values::job)]
     pub after_any: Vec<String>,
-    /// Cores that a task keeps busy, 0 if it mostly waits; it finds them in HOMING_CPUS [default: 1]
+    /// Number of cores that each task keeps busy, or 0 if it mostly waits; passed to it in HOMING_CPUS [default: 1]
     #[arg(long, value_name = "N")]
     pub cpus: Option<u32>,
-    /// Memory to reserve for a task, such as 512M or 2G
+    /// Memory to reserve for each task, such as 512M or 2G
     #[arg(long, value_name = "SIZE")]
     pub mem: Option<Memory>,
-    /// Kill a task whose processes use more memory than this, on all nodes together
+    /// Kill a task whose processes use more memory than this, summed over all nodes
     #[arg(long, value_name = "SIZE")]
     pub mem_limit: Option<Memory>,
-    /// The node where it starts and has its files, or `any` for one with room [default: this node]
+    /// Node where the job starts and has its files, or `any` for any node with free capacity [default: this node]
     #[arg(long, value_name = "NODE|any", value_parser = values::node)]
     pub home: Option<String>,
-    /// It may be at these nodes only
+    /// Run the job only on these nodes
     #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = values::known_node)]
     pub node: Vec<String>,
-    /// It must not be at these nodes
+    /// Never run the job on these nodes
     #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = values::known_node)]
     pub not_node: Vec<String>,
-    /// End it after this time, such as 30s, 10m, 1h30m or 1:30:00
+    /// Terminate a task after this time, such as 30s, 10m, 1h30m or 1:30:00
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     pub time_limit: Option<Duration>,
-    /// Run a task that fails again, so many times
+    /// Retry a failed task up to this many times
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=i64::from(RETRIES_MAX)))]
     pub retries: Option<u32>,
-    /// Run a task again whose home or body was lost: `always`, or `never`, since what it did may be done [default: never]
+    /// Whether to restart a task that was lost with its home or guest node: `always` or `never`. A restart may repeat
+    /// work that was already done [default: never]
     #[arg(long, value_name = "WHEN")]
     pub restart: Option<Restart>,
-    /// Its working directory [default: this one]
+    /// Working directory of the job [default: the current directory]
     #[arg(long, value_name = "DIR")]
     pub workdir: Option<PathBuf>,
-    /// A file as its standard input [default: nothing to read]
+    /// File to use as standard input [default: empty input]
     #[arg(long, value_name = "FILE")]
     pub stdin: Option<PathBuf>,
-    /// A file for its standard output, %j is the job and %a the index [default: see `homing logs`]
+    /// File for standard output; %j is replaced by the job number and %a by the task index [default: kept for `homing
+    /// logs`]
     #[arg(long, value_name = "FILE")]
     pub stdout: Option<PathBuf>,
-    /// A file for its standard error
+    /// File for standard error
     #[arg(long, value_name = "FILE")]
     pub stderr: Option<PathBuf>,
-    /// A variable for it, or one to be taken over; the job's description is kept by the cluster's servers
+    /// Set an environment variable, or without VALUE copy it from the current environment. Values are stored on the
+    /// cluster's Raft servers
     #[arg(long, value_name = "KEY[=VALUE]")]
     pub env: Vec<OsString>,
-    /// Take over the whole environment, not only what every program needs
+    /// Pass the whole current environment, not only basic variables such as PATH and HOME
     #[arg(long)]
     pub env_all: bool,
-    /// Run each line of this file by the shell, as the tasks of one array
+    /// Run each line of this file with the shell, as one task of an array
     #[arg(long, value_name = "FILE", conflicts_with = "array")]
     pub batch: Option<PathBuf>,
-    /// So many lines of the batch at a time
+    /// Maximum number of --batch lines to run at a time
     #[arg(long, value_name = "N", requires = "batch", conflicts_with = "command", value_parser = clap::value_parser!(u32).range(1..))]
     pub at_most: Option<u32>,
-    /// The program and its arguments, or a job file that ends in .toml
+    /// The program and its arguments, or a job file whose name ends in .toml
     #[arg(trailing_var_arg = true, value_name = "CMD|FILE.toml")]
     pub command: Vec<OsString>,
 }
 
-/// `homing jobs`.
+/// Arguments of `homing jobs`.
 #[derive(Clone, Debug, Args)]
 pub struct JobsArgs {
-    /// Only this job, task by task
+    /// List the tasks of this job
     #[arg(value_parser = values::job)]
     pub job: Option<String>,
-    /// Also those that are over
+    /// Include finished jobs
     #[arg(long)]
     pub all: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
-    /// Print again every second
+    /// Refresh the list every second
     #[arg(short, long)]
     pub watch: bool,
 }
 
-/// `homing logs`.
+/// Arguments of `homing logs`.
 #[derive(Clone, Debug, Args)]
 pub struct LogsArgs {
-    /// The job, or one task of it, such as 71_3
+    /// The job, or one of its tasks, such as 71_3
     #[arg(value_parser = values::job)]
     pub job: String,
-    /// Go on until it is over
+    /// Keep printing new output until the job finishes
     #[arg(short, long)]
     pub follow: bool,
-    /// Show only the last attempt of a job that was run again
+    /// Show only the last attempt of a job that was retried
     #[arg(long)]
     pub last: bool,
 }
 
-/// `homing attach`.
+/// Arguments of `homing attach`.
 #[derive(Clone, Debug, Args)]
 pub struct AttachArgs {
-    /// The job, or one task of it, such as 71_3
+    /// The job, or one of its tasks, such as 71_3
     #[arg(value_parser = values::job)]
     pub job: String,
 }
 
-/// `homing wait`.
+/// Arguments of `homing wait`.
 #[derive(Clone, Debug, Args)]
 pub struct WaitArgs {
-    /// The jobs or tasks
+    /// The jobs or tasks to wait for
     #[arg(required = true, value_parser = values::job)]
     pub jobs: Vec<String>,
 }
 
-/// `homing kill`.
+/// Arguments of `homing kill`.
 #[derive(Clone, Debug, Args)]
 pub struct KillArgs {
-    /// Which signal, by name or number; `-9` does it, too
+    /// Signal to send, by name or number; the form `-9` also works
     #[arg(short, long, value_name = "SIGNAL", default_value = "TERM", value_parser = signal)]
     pub signal: i32,
-    /// The numbers are those of processes of this node, as `homing ps` shows them
+    /// Treat the arguments as PIDs of this node's processes, as shown by `homing ps`
     #[arg(long)]
     pub pid: bool,
-    /// The jobs or tasks; with --pid processes
+    /// The jobs or tasks to signal, or with --pid the processes
     #[arg(required = true, value_name = "JOB|PID", value_parser = values::job, allow_negative_numbers = true)]
     pub jobs: Vec<String>,
 }
 
 impl KillArgs {
-    /// Takes the signal from where kill(1) has it, if it stands there.
+    /// Handles the kill(1) syntax: a first argument such as `-9` selects the signal.
     ///
     /// # Errors
-    /// A sentence that says what is wrong.
+    /// A message if the signal is unknown, a later argument starts with `-`, or no job is given.
     pub fn with_leading_signal(mut self) -> Result<KillArgs, String> {
         if let Some(number) = self.jobs.first().and_then(|first| first.strip_prefix('-')) {
             self.signal = signal(number)?;
             self.jobs.remove(0);
         }
         match self.jobs.iter().find(|job| job.starts_with('-')) {
-            Some(job) => Err(format!("`{job}` is no job")),
-            None if self.jobs.is_empty() => Err("no job is named".into()),
+            Some(job) => Err(format!("`{job}` is not a valid job; a signal must come first")),
+            None if self.jobs.is_empty() => Err("no job was given".into()),
             None => Ok(self),
         }
     }
 }
 
-/// A verb about some jobs.
+/// Arguments of a verb that takes a list of jobs.
 #[derive(Clone, Debug, Args)]
 pub struct SomeJobs {
-    /// The jobs
+    /// Numbers or names of the jobs
     #[arg(required = true, value_parser = values::job)]
     pub jobs: Vec<String>,
 }
@@ -177,7 +180,7 @@ fn signal(text: &str) -> Result<i32, String> {
     let named = SIGNALS.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
     let known = |number: &i32| SIGNALS.iter().any(|(_, known)| known == number);
     let number = named.or_else(|| text.parse().ok().filter(known));
-    number.ok_or_else(|| format!("`{text}` is no signal such as TERM, KILL, STOP, CONT, USR1 or 15"))
+    number.ok_or_else(|| format!("`{text}` is not a valid signal; use a name or number such as TERM, KILL, STOP, CONT, USR1 or 15"))
 }
 
 const SIGNALS: [(&str, i32); 20] = [

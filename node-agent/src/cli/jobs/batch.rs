@@ -1,14 +1,14 @@
-//! Files of command lines, as `mosrun -S` takes them.
+//! Batch files: one shell command per line, as accepted by `mosrun -S`.
 
 use cluster::queue::{Array, Bytes};
 
-/// The lines of a file that are commands, and an array of them.
+/// Parses a batch file into its commands and an array with one task per command. Empty lines and comments are skipped.
 ///
 /// # Errors
-/// A sentence that says what is wrong, and where.
+/// A message that says what is wrong, and on which line.
 pub(super) fn parse(text: &[u8], at_most: Option<u32>) -> Result<(Vec<Bytes>, Array), String> {
     if let Some(line) = text.split(|byte| *byte == b'\n').position(|line| line.contains(&0)) {
-        return Err(format!("line {}, column 1: a command line holds no zero byte", line + 1));
+        return Err(format!("line {}, column 1: a command must not contain a NUL byte", line + 1));
     }
     let is_command = |line: &&[u8]| !line.is_empty() && !line.starts_with(b"#");
     let lines: Vec<Bytes> = text
@@ -17,13 +17,13 @@ pub(super) fn parse(text: &[u8], at_most: Option<u32>) -> Result<(Vec<Bytes>, Ar
         .filter(is_command)
         .map(<[u8]>::to_vec)
         .collect();
-    let count = u32::try_from(lines.len()).map_err(|_| "too many lines")?;
+    let count = u32::try_from(lines.len()).map_err(|_| "the batch file has too many lines")?;
     if count == 0 {
-        return Err("line 1, column 1: it holds no command line".into());
+        return Err("line 1, column 1: the file contains no commands".into());
     }
     let array = Array::of(count, at_most).ok_or_else(|| {
         format!(
-            "{count} command lines; at most {} make one job: split the file",
+            "the file has {count} commands, but a job can have at most {}: split the file",
             cluster::queue::ARRAY_TASKS_MAX
         )
     })?;

@@ -1,4 +1,4 @@
-//! Job files in TOML: the flags of `submit` by their names. Every error names line and column.
+//! Job files in TOML, whose keys are the flags of `homing submit`. Every error includes a line and column.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,7 @@ use toml::Spanned;
 
 use crate::cli::values::{self, Memory};
 
-/// A job file.
+/// The contents of a job file.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct JobFile {
@@ -57,7 +57,7 @@ pub(super) struct JobFile {
     pub(super) env: BTreeMap<Variable, PathText>,
 }
 
-/// What is wrong in a job file, and where.
+/// An error in a job file, with its position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Mistake {
     pub(super) line: usize,
@@ -71,7 +71,7 @@ impl fmt::Display for Mistake {
     }
 }
 
-/// Understands a job file.
+/// Parses and validates a job file.
 pub(super) fn parse(text: &str) -> Result<JobFile, Mistake> {
     let file: JobFile = toml::from_str(text).map_err(|error| {
         let at = error.span().map_or(0, |span| span.start);
@@ -80,28 +80,28 @@ pub(super) fn parse(text: &str) -> Result<JobFile, Mistake> {
     for output in [&file.stdout, &file.stderr].into_iter().flatten() {
         let path = &output.get_ref().0;
         if file.array.is_some() && !path.contains("%a") && !super::outputs::is_device(path.as_ref()) {
-            let why = "the tasks of an array would write over each other's output: put %a into the name";
+            let why = "the tasks of an array would overwrite each other's output: put %a in the file name";
             return Err(mistake(text, output.span().start, why));
         }
     }
     for node in &file.not_node {
         let name = &node.get_ref().0;
         if file.node.iter().any(|allowed| allowed.0 == *name) {
-            return Err(mistake(text, node.span().start, &format!("it may and must not be at {name}")));
+            return Err(mistake(text, node.span().start, &format!("node {name} is listed in both `node` and `not-node`")));
         }
         if file.home.as_ref().is_some_and(|home| home.0 == *name) {
-            return Err(mistake(text, node.span().start, &format!("its home {name} must not be left out")));
+            return Err(mistake(text, node.span().start, &format!("the job's home, {name}, must not be listed in `not-node`")));
         }
     }
     Ok(file)
 }
 
-/// True if a command is the name of a job file.
+/// Returns whether a command consists only of the name of a job file.
 pub(super) fn is_one(command: &[std::ffi::OsString]) -> bool {
     matches!(command, [only] if Path::new(only).extension().is_some_and(|extension| extension == "toml"))
 }
 
-/// What is wrong at byte `at` of a text.
+/// Creates an error at byte offset `at` of `text`.
 pub(super) fn mistake(text: impl AsRef<[u8]>, at: usize, why: &str) -> Mistake {
     let text = text.as_ref();
     let before = &text[..at.min(text.len())];
@@ -113,13 +113,13 @@ pub(super) fn mistake(text: impl AsRef<[u8]>, at: usize, why: &str) -> Mistake {
 
 /// A program with its arguments, or a line for the shell.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(untagged, expecting = "`command` is an array of texts, or one text for the shell")]
+#[serde(untagged, expecting = "`command` must be an array of strings, or one string for the shell")]
 pub(super) enum CommandLine {
     Words(Vec<String>),
     Line(String),
 }
 
-/// Declares a value that is checked while it is read, so that the error knows where it stands.
+/// Declares a newtype that is validated during deserialization, so that errors carry their position in the file.
 macro_rules! checked {
     ($name:ident, $inner:ty, $raw:ty, $check:expr) => {
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -141,26 +141,26 @@ checked!(NodeName, String, String, |text| config::node_name(&text));
 checked!(PathText, String, String, without_zero);
 checked!(Variable, String, String, |text| {
     let bad = text.is_empty() || text.contains(['=', '\0']);
-    if bad { Err(format!("`{text}` is no name of a variable")) } else { Ok(text) }
+    if bad { Err(format!("`{text}` is not a valid environment variable name")) } else { Ok(text) }
 });
 checked!(JobRef, String, JobText, |text| match text {
     JobText::Number(number) => Ok(number.to_string()),
     JobText::Name(name) => values::job(&name),
 });
 
-/// A job is named by its number or by its name.
+/// A reference to a job, by number or by name.
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "a job is a number or a name")]
+#[serde(untagged, expecting = "a job must be given as a number or a name")]
 enum JobText {
     Number(u64),
     Name(String),
 }
 
 fn without_zero(text: String) -> Result<String, String> {
-    if text.contains('\0') { Err("a text holds no zero byte".into()) } else { Ok(text) }
+    if text.contains('\0') { Err("a string must not contain a NUL byte".into()) } else { Ok(text) }
 }
 
-/// A value that is written as text.
+/// A value that is deserialized from a string with `FromStr`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Parsed<T>(pub(super) T);
 
@@ -178,7 +178,7 @@ impl<'de, const MAX: u32> Deserialize<'de> for AtMost<MAX> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let number = u32::deserialize(deserializer)?;
         if number > MAX {
-            return Err(serde::de::Error::custom(format!("at most {MAX}, not {number}")));
+            return Err(serde::de::Error::custom(format!("the value must be at most {MAX}, not {number}")));
         }
         Ok(AtMost(number))
     }

@@ -1,4 +1,4 @@
-//! `logs`: what a job has written, standard output to standard output and standard error to standard error.
+//! `homing logs`: copies a job's standard output to standard output, and its standard error to standard error.
 
 use std::io::{IsTerminal, Write};
 use std::ops::RangeInclusive;
@@ -19,7 +19,7 @@ use jobs::output::Stream;
 pub(in crate::cli) async fn logs(common: &Common, args: LogsArgs) -> Result<(), Failure> {
     let mut agent = Patient::new(common).await?;
     let row = agent.find(&args.job).await?;
-    // Elsewhere standard error is the job's own.
+    // If standard error is redirected, it should contain only the job's own output.
     if std::io::stderr().is_terminal() {
         talk(common, &described(&row));
     }
@@ -35,13 +35,13 @@ pub(super) async fn show_from_now(common: &Common, row: &JobRow) -> Result<(), F
     show(common, &mut agent, row, last..=last, u64::MAX, true).await
 }
 
-/// Returns the number of the last attempt that has begun.
+/// Returns the number of the last attempt that has started.
 async fn last_attempt(agent: &mut Patient<'_>, row: &JobRow) -> Result<u32, Failure> {
     Ok(Reader::new(row, Stream::Out, 0).ask(agent, None, u64::MAX).await?.attempt)
 }
 
-/// Shows what these attempts have written, the first from byte `offset` of each output on. If `follow`, also what the last
-/// still writes, and what the attempts after it write.
+/// Prints the output of `attempts`, starting at byte `offset` of each stream of the first one. With `follow`, also
+/// prints what the last attempt still writes, and the output of later attempts.
 async fn show(
     common: &Common,
     agent: &mut Patient<'_>,
@@ -70,7 +70,7 @@ async fn show(
             return missing.map_or(Ok(()), Err);
         }
         (attempt, offset) = (attempt + 1, 0);
-        talk(common, &format!("{} is tried again: attempt {attempt}", row.id));
+        talk(common, &format!("{} is being retried: attempt {attempt}", row.id));
     }
 }
 
@@ -83,7 +83,7 @@ async fn show_attempt(
     follow: bool,
 ) -> Result<bool, Failure> {
     if !follow {
-        // What is written from now on could go on for ever.
+        // Stop at the current end of the output, since the job could keep writing forever.
         for reader in &mut readers {
             reader.until = Some(reader.ask(agent, Some(attempt), u64::MAX).await?.piece.offset);
         }
@@ -105,18 +105,18 @@ async fn show_attempt(
     }
 }
 
-/// One output of an attempt and how far it was read.
+/// One output stream of an attempt, with the current read position.
 struct Reader<'a> {
-    /// The number of the task. Its name may belong to another job before this one is shown.
+    /// The task's numeric ID. Its name could be reused by another job before all output is shown.
     job: &'a str,
     stream: Stream,
     offset: u64,
-    /// Where to stop although there may be more.
+    /// Offset at which to stop, even if there is more output.
     until: Option<u64>,
     done: bool,
-    /// Whether to report it if the output goes to a file.
+    /// Whether to print a notice if the output goes to a file.
     names_file: bool,
-    /// Another user's job must not control the reader's terminal.
+    /// Whether to escape control characters: another user's job must not control the reader's terminal.
     is_escaped: bool,
 }
 
@@ -143,7 +143,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Shows the next piece; true if there was one.
+    /// Prints the next chunk. Returns whether it contained any bytes.
     fn show(&mut self, common: &Common, output: Output) -> Result<bool, Failure> {
         let Output { piece, over, file, dropped_bytes, .. } = output;
         if let Some(path) = file.filter(|_| self.names_file) {
@@ -163,7 +163,7 @@ impl<'a> Reader<'a> {
         if over && dropped_bytes > 0 {
             talk(
                 common,
-                &format!("{dropped_bytes} bytes of output could not be kept: its node's disk was full"),
+                &format!("{dropped_bytes} bytes of output could not be kept: the disk of the job's home was full"),
             );
         }
         self.done = over || self.until.is_some_and(|until| self.offset >= until);
@@ -190,5 +190,5 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Between two looks for more output.
+/// Interval between polls for more output.
 const FOLLOW: Duration = Duration::from_millis(100);

@@ -1,4 +1,4 @@
-//! The verbs about submitted jobs.
+//! The verbs for submitted jobs.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ pub(super) fn jobs(common: &Common, args: &JobsArgs) -> Result<(), Failure> {
         }
         print_table(common, args.watch, &listed(&rows, colourful(common.color)))?;
         if more > 0 {
-            talk(common, &format!("and {more} more"));
+            talk(common, &format!("and {more} more, not shown"));
         }
         Ok(())
     };
@@ -72,7 +72,7 @@ pub(super) async fn cancel(common: &Common, args: SomeJobs) -> Result<(), Failur
     each(common, args.jobs, Effect::Lasts, |job| JobRequest::Cancel { job }).await
 }
 
-/// The tasks of a job that run and have their home here: their names, and the PIDs of their programs.
+/// Returns the ID and the program's PID of each running task of `job` whose home is this node.
 pub(super) async fn running_here(
     common: &Common,
     client: &mut Client,
@@ -88,33 +88,33 @@ pub(super) async fn running_here(
     let own = running.iter().filter(|row| row.home.as_ref() == Some(&here));
     let pids: Vec<(String, u32)> = own.filter_map(|row| Some((row.id.clone(), row.pid?))).collect();
     if more > 0 {
-        talk(common, &format!("{more} more tasks of {job} were not looked at; name them, such as {job}_7"));
+        talk(common, &format!("{more} more tasks of {job} were not checked; name them individually, such as {job}_7"));
     }
     if !pids.is_empty() {
         if running.len() > pids.len() {
             let elsewhere = running.len() - pids.len();
             talk(
                 common,
-                &format!("{elsewhere} tasks of {job} have their home elsewhere; see homing jobs {job}"),
+                &format!("{elsewhere} tasks of {job} have another home; see homing jobs {job}"),
             );
         }
         return Ok(pids);
     }
     let what = format!("cannot move job {job} from {here}");
     Err(match running.first().and_then(|row| row.home.as_ref()) {
-        Some(home) => Failure::new(ExitCode::NotFound, what, format!("it runs with its home at {home}"))
-            .next(format!("ask there: homing move -j {job} NODE")),
-        None => Failure::new(ExitCode::NotFound, what, "nothing of it runs now").next("homing jobs"),
+        Some(home) => Failure::new(ExitCode::NotFound, what, format!("the job's home is {home}"))
+            .next(format!("run on that node: homing move -j {job} NODE")),
+        None => Failure::new(ExitCode::NotFound, what, "none of its tasks is running").next("homing jobs"),
     })
 }
 
-/// Waits for jobs; the status of the first of them that failed, or 0.
+/// Waits for jobs to finish. Returns the exit status of the first one that failed, or 0.
 pub(super) async fn wait(common: &Common, args: WaitArgs) -> Result<u8, Failure> {
     let mut agent = Patient::new(common).await?;
     let mut status = 0;
     for job in args.jobs {
         let row = match agent.wait(&job, |row| talk(common, &described(row))).await {
-            // The others are waited for all the same.
+            // An unknown job does not stop the wait for the others.
             Err(failure) if failure.code == ExitCode::NotFound => {
                 warn(common, &failure);
                 status = if status == 0 { failure.code as u8 } else { status };
@@ -131,14 +131,14 @@ pub(super) async fn wait(common: &Common, args: WaitArgs) -> Result<u8, Failure>
     Ok(status)
 }
 
-/// Shows what a job writes from now on and passes Ctrl-C on to it; the job's status, or 0 when the user leaves.
+/// Follows a job's new output and forwards Ctrl-C to it. Returns the job's exit status, or 0 if the user detaches.
 pub(super) async fn attach(common: &Common, args: AttachArgs) -> Result<u8, Failure> {
-    let failed = |error| Failure::new(ExitCode::Failed, "cannot wait for signals", error);
+    let failed = |error| Failure::new(ExitCode::Failed, "cannot install signal handlers", error);
     let mut interrupts = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut quits = signal(SignalKind::quit()).map_err(failed)?;
     let mut agent = Patient::new(common).await?;
     let row = agent.find(&args.job).await?;
-    talk(common, &format!("Ctrl-C goes to {}; Ctrl-\\ leaves it", described(&row)));
+    talk(common, &format!("Ctrl-C goes to {}; Ctrl-\\ detaches", described(&row)));
     let job = row.id.clone();
     let mut showing = std::pin::pin!(logs::show_from_now(common, &row));
     loop {
@@ -156,7 +156,7 @@ pub(super) async fn attach(common: &Common, args: AttachArgs) -> Result<u8, Fail
     }
 }
 
-/// A client that outlives its agent for a while.
+/// A client that reconnects for a while if the agent restarts.
 pub(super) struct Patient<'a> {
     common: &'a Common,
     client: Option<Client>,
@@ -165,7 +165,7 @@ pub(super) struct Patient<'a> {
 impl<'a> Patient<'a> {
     async fn new(common: &'a Common) -> Result<Patient<'a>, Failure> {
         match connect(common).await {
-            // An agent that was killed leaves its socket behind.
+            // The socket exists but no agent listens: the agent was killed and may be restarted.
             Err(failure) if failure.code == ExitCode::NoAgent && common.agent_socket().exists() => {
                 Ok(Patient { common, client: None })
             }
@@ -173,7 +173,7 @@ impl<'a> Patient<'a> {
         }
     }
 
-    /// Asks until an agent answers: one that was killed may be started again.
+    /// Sends a request, retrying until an agent replies or `AGENT_RESTART_TIMEOUT` expires.
     async fn ask(&mut self, request: &JobRequest) -> Result<JobResponse, Failure> {
         let deadline = Instant::now() + AGENT_AWAY_MAX;
         loop {
@@ -210,7 +210,7 @@ impl<'a> Patient<'a> {
         }
     }
 
-    /// Waits for the end of a job, after `on_found` was told which it is.
+    /// Looks up a job, passes it to `on_found`, and waits for it to finish.
     async fn wait(&mut self, job: &str, on_found: impl FnOnce(&JobRow)) -> Result<JobRow, Failure> {
         let mut pause = WAIT_LOOK_MIN;
         let mut row = self.find(job).await?;
@@ -219,10 +219,10 @@ impl<'a> Patient<'a> {
         while row.code.is_none() {
             sleep(pause).await;
             pause = (pause * 2).min(WAIT_LOOK_MAX);
-            // Its name may belong to another job by now.
+            // Poll by ID, since the name may have been reused by another job.
             match self.find(&row.id).await {
                 Ok(now) => (row, heard) = (now, Instant::now()),
-                // An agent that was started again may know nothing before it hears a server.
+                // A restarted agent may not know the queue until it has reached a Raft server.
                 Err(failure) if failure.code == ExitCode::NoAgent && heard.elapsed() < AGENT_AWAY_MAX => {}
                 Err(failure) => return Err(failure),
             }
@@ -231,7 +231,7 @@ impl<'a> Patient<'a> {
     }
 }
 
-/// Reads a job file that is attacked; which mistake there is repeats its words.
+/// Parses a job file for the fuzzer. The error is dropped because its text quotes the input.
 #[cfg(test)]
 pub(crate) fn read_job_file(text: &str) -> Result<(), ()> {
     file::parse(text).map(drop).map_err(drop)
@@ -248,12 +248,12 @@ fn unexpected(response: &JobResponse) -> Failure {
     crate::api::client::unexpected(&Response::Job(response.clone()))
 }
 
-/// Between two looks at a job that is waited for: short at first, as short jobs are.
+/// Initial interval for polling a job. It is short, so that short jobs are noticed quickly.
 const WAIT_LOOK_MIN: Duration = Duration::from_millis(10);
 
 const WAIT_LOOK_MAX: Duration = Duration::from_millis(250);
 
-/// For this long whoever waits for a job also waits for an agent that has gone.
+/// How long to wait for an agent that has gone away to come back.
 const AGENT_AWAY_MAX: Duration = Duration::from_secs(60);
 
 const AGENT_LOOK: Duration = Duration::from_millis(100);

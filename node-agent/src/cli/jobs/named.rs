@@ -1,5 +1,5 @@
-//! What a number on the command line stands for: a job has one, and so has a process, and who mixes them up would end what
-//! he never meant.
+//! Resolves the numbers on the command line. A number can be both a job number and a PID, and a user who confuses the
+//! two would kill the wrong thing.
 
 use std::io::IsTerminal;
 
@@ -15,22 +15,22 @@ use crate::cli::args::Common;
 use crate::cli::output::{confirm, warn};
 use crate::cli::{connect, show, talk};
 
-/// A job as it is told to whoever has named it.
+/// Describes a job in one line, for messages to the user.
 pub(super) fn described(row: &JobRow) -> String {
     let name = row.name.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
     format!("job {}, {name}{}", row.id, row.command)
 }
 
-/// What a verb does to jobs.
+/// Whether a verb's effect on a job can be undone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// It can be undone.
+    /// The effect can be undone.
     Passes,
-    /// Somebody on a terminal is asked before, if a process has the same number.
+    /// The effect is permanent. On a terminal, the user must confirm if a process has the same number.
     Lasts,
 }
 
-/// Does the same with each job, and says which it was; the last failure counts, and the others are done all the same.
+/// Sends the request for each job and prints which job it was. Continues after a failure, and returns the last one.
 pub(super) async fn each(
     common: &Common,
     jobs: Vec<String>,
@@ -47,7 +47,7 @@ pub(super) async fn each(
     result
 }
 
-/// Keeps a failure for the end, and tells of the one before.
+/// Stores `failure` as the result, and prints the previously stored one.
 fn fail(common: &Common, result: &mut Result<(), Failure>, failure: Failure) {
     if let Err(earlier) = std::mem::replace(result, Err(failure)) {
         warn(common, &earlier);
@@ -68,7 +68,7 @@ async fn one(
         Err(failure) if failure.code == ExitCode::NotFound && effect == Effect::Lasts => {
             let process = process_of_same_number(client, job).await?;
             return Err(match process {
-                Some(process) => failure.next(format!("it is {process}: homing kill --pid {job}")),
+                Some(process) => failure.next(format!("that number is {process}; to signal it: homing kill --pid {job}")),
                 None => failure,
             });
         }
@@ -81,16 +81,16 @@ async fn one(
         && let Some(process) = process_of_same_number(client, job).await?
         && !confirm(&format!("{job} is {told}, and also {process}. Do you mean the job?"))
     {
-        let failure = Failure::new(ExitCode::Refused, format!("nothing was done to {told}"), "you said no");
+        let failure = Failure::new(ExitCode::Refused, format!("nothing was done to {told}"), "you answered no");
         return Err(failure.next(format!("for the process: homing kill --pid {job}")));
     }
-    // Its name may belong to another job by now.
+    // Use the ID, since the name may have been reused by another job.
     ask(client, request(row.id)).await?;
     talk(common, &told);
     Ok(())
 }
 
-/// The process in homing's care whose pid here is also the number of a job.
+/// Describes the managed process of this node whose PID equals the job number, if there is one.
 async fn process_of_same_number(client: &mut Client, job: &str) -> Result<Option<String>, Failure> {
     let Ok(pid) = job.parse::<u32>() else { return Ok(None) };
     let view = show::view(client, false).await?;
@@ -98,7 +98,7 @@ async fn process_of_same_number(client: &mut Client, job: &str) -> Result<Option
     Ok(process.map(|process| format!("process {pid}, {}", process.command)))
 }
 
-/// Sends a signal to processes of this node, with the rights of whoever asks.
+/// Sends a signal to processes of this node, with the caller's own permissions.
 pub(super) async fn kill_processes(common: &Common, pids: &[String], signal: i32) -> Result<(), Failure> {
     let mut client = connect(common).await?;
     let node = show::view(&mut client, false).await?.node;
@@ -108,8 +108,8 @@ pub(super) async fn kill_processes(common: &Common, pids: &[String], signal: i32
             true => kill_here(pid, signal, &node),
             false => {
                 let what = format!("cannot send a signal to process {pid} of {node}");
-                let why = "it has another number here: its node is in a pid namespace of its own";
-                Err(Failure::new(ExitCode::NotFound, what, why).next("do it at that node"))
+                let why = "its PID is different here, because the node runs in a separate PID namespace";
+                Err(Failure::new(ExitCode::NotFound, what, why).next("run the command on that node"))
             }
         };
         match killed {
@@ -120,12 +120,12 @@ pub(super) async fn kill_processes(common: &Common, pids: &[String], signal: i32
     result
 }
 
-/// What it was sent to.
+/// Sends a signal to a local process and returns a description of that process.
 fn kill_here(pid: &str, signal: i32, node: &str) -> Result<String, Failure> {
     let what = format!("cannot send a signal to process {pid} of {node}");
     let failed = |code, why: &str| Failure::new(code, what.as_str(), why);
-    let missing = || failed(ExitCode::NotFound, "there is none").next("list what there is: homing ps --all");
-    let number = pid.parse::<u32>().map_err(|_| failed(ExitCode::Usage, "it is no PID").next("homing ps"))?;
+    let missing = || failed(ExitCode::NotFound, "there is no such process").next("list all processes: homing ps --all");
+    let number = pid.parse::<u32>().map_err(|_| failed(ExitCode::Usage, "the argument is not a PID").next("homing ps"))?;
     let process = proc::process(number).filter(|process| !process.zombie).ok_or_else(missing)?;
     let told = format!("process {pid}, {}", proc::command_line(&process));
     let target = i32::try_from(number).ok().and_then(Pid::from_raw).ok_or_else(missing)?;

@@ -1,4 +1,4 @@
-//! `submit`: makes a job of flags, of a job file, or of a file of command lines.
+//! `homing submit`: builds a job from flags, a job file or a batch file.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -19,17 +19,18 @@ use crate::cli::{print, talk, values};
 
 pub(in crate::cli) async fn submit(common: &Common, args: SubmitArgs) -> Result<(), Failure> {
     let job = Box::new(describe(common, args)?);
-    // An agent that cannot read it would hang up, as one does that is killed.
+    // Check the size first: an agent closes the connection on an oversized request, which looks like a killed agent.
     transport::wire::check(&*job).map_err(|error| {
         let next = "put long arguments into a file, or split the job";
-        Failure::new(ExitCode::Failed, "cannot submit: it is too long", chain(&error)).next(next)
+        Failure::new(ExitCode::Failed, "cannot submit the job: it is too long", chain(&error)).next(next)
     })?;
     let mut agent = Patient::new(common).await?;
     let once = match agent.ask(&JobRequest::Once).await? {
         JobResponse::Once(once) => once,
         other => return Err(super::unexpected(&other)),
     };
-    // An agent that is killed before it has answered may have queued the job: the next one is asked under the same name.
+    // An agent that is killed before it replies may have queued the job. The retry uses the same submission ID, so the
+    // job is queued only once.
     match agent.ask(&JobRequest::Submit { once, job }).await? {
         JobResponse::Submitted { job } => print(&format!("{job}\n")),
         other => Err(super::unexpected(&other)),
@@ -38,7 +39,7 @@ pub(in crate::cli) async fn submit(common: &Common, args: SubmitArgs) -> Result<
 
 fn describe(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
     let here = std::env::current_dir()
-        .map_err(|error| Failure::new(ExitCode::Failed, "cannot tell the working directory", error))?;
+        .map_err(|error| Failure::new(ExitCode::Failed, "cannot determine the working directory", error))?;
     let (program, of_file) = match &args.batch {
         Some(path) => {
             let text = fs::read(path).map_err(|error| unreadable(path, &error))?;
@@ -67,7 +68,7 @@ fn describe(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
     let name = args.name.map(|typed| {
         let name = values::job_name(&typed);
         if name != typed {
-            talk(common, &format!("it is called {name}, since `_` tells tasks; it is also found as {typed}"));
+            talk(common, &format!("the job is named {name}, because `_` separates task indices; {typed} also refers to it"));
         }
         name
     });
@@ -106,7 +107,7 @@ fn describe(common: &Common, mut args: SubmitArgs) -> Result<NewJob, Failure> {
     })
 }
 
-/// Takes from a job file what no flag says; what it runs and its variables.
+/// Fills in the settings that no flag has set from a job file. Returns its program and environment variables.
 fn fill(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, Vec<(Bytes, Bytes)>) {
     let text = |text: String| text.into_bytes();
     let command = match file.command {
@@ -140,7 +141,7 @@ fn fill(args: &mut SubmitArgs, file: JobFile) -> (ProgramSpec, Vec<(Bytes, Bytes
     (ProgramSpec::Command(command), env)
 }
 
-/// The variables of the job: later ones replace earlier ones.
+/// Builds the job's environment. Later definitions of a variable replace earlier ones.
 fn environment(
     all: bool,
     of_file: Vec<(Bytes, Bytes)>,
@@ -159,8 +160,8 @@ fn environment(
             Some(at) => (text[..at].to_vec(), text[at + 1..].to_vec()),
             None => {
                 let value = std::env::var_os(flag).ok_or_else(|| {
-                    let what = format!("cannot take over {}", flag.to_string_lossy());
-                    Failure::new(ExitCode::Usage, what, "there is no such variable")
+                    let what = format!("cannot copy the environment variable {}", flag.to_string_lossy());
+                    Failure::new(ExitCode::Usage, what, "the variable is not set")
                         .next("give it as KEY=VALUE")
                 })?;
                 (text.to_vec(), value.into_vec())
@@ -180,12 +181,12 @@ fn environment(
 fn read(path: &Path) -> Result<String, Failure> {
     let length = fs::metadata(path).map_err(|error| unreadable(path, &error))?.len();
     if length > FILE_BYTES_MAX {
-        return Err(wrong(path, &format!("line 1, column 1: a job file has at most {FILE_BYTES_MAX} bytes")));
+        return Err(wrong(path, &format!("line 1, column 1: a job file must have at most {FILE_BYTES_MAX} bytes")));
     }
     let bytes = fs::read(path).map_err(|error| unreadable(path, &error))?;
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
-        wrong(path, &file::mistake(error.as_bytes(), at, "this is no UTF-8"))
+        wrong(path, &file::mistake(error.as_bytes(), at, "the file is not valid UTF-8"))
     })
 }
 
@@ -194,8 +195,8 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
 }
 
 fn wrong(path: &Path, why: &impl std::fmt::Display) -> Failure {
-    Failure::new(ExitCode::Usage, format!("cannot understand {}", path.display()), why)
-        .next("mend it; nothing was submitted")
+    Failure::new(ExitCode::Usage, format!("cannot parse {}", path.display()), why)
+        .next("fix the file; nothing was submitted")
 }
 
 fn bytes(word: &OsString) -> Bytes {
@@ -206,14 +207,14 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// This process's umask: it can only be read by setting it.
+/// Returns this process's umask, which can be read only by setting it.
 fn own_umask() -> u32 {
     let mask = rustix::process::umask(Mode::empty());
     rustix::process::umask(mask);
     mask.as_raw_mode()
 }
 
-/// What a job has of the submitter's environment unless more is asked for.
+/// Variables that a job inherits from the submitter by default, besides `LC_*`.
 const BASIC_VARIABLES: [&str; 8] = ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LANGUAGE", "TZ"];
 
 const FILE_BYTES_MAX: u64 = 256 << 10;

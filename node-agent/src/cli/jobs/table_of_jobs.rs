@@ -1,4 +1,4 @@
-//! Jobs as a table.
+//! Formats jobs as a table.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ fn cells(row: &JobRow, now_unix_ms: u64) -> Vec<String> {
     ]
 }
 
-/// Names the nodes of a job's processes, the busiest first.
+/// Lists the nodes of a job's processes, busiest first.
 fn place(row: &JobRow) -> String {
     match (&row.at, row.nodes.as_slice()) {
         (Some(at), [] | [_]) => at.clone(),
@@ -80,5 +80,5 @@ const COLUMNS: &[Column] = &[
     ("NOTE", Align::Left),
 ];
 
-/// Characters of a command that fit into a table.
+/// Maximum number of characters of a command in the table.
 const COMMAND_CHARS: usize = 40;

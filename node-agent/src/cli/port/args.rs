@@ -1,4 +1,4 @@
-//! The grammar of `homing port`.
+//! Arguments of `homing port`.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -10,49 +10,50 @@ use ports::servers::queue::PRIORITY_MAX;
 use crate::cli::args::ReadArgs;
 use crate::cli::values;
 
-/// What to do with ports.
+/// Subcommands of `homing port`.
 #[derive(Debug, Subcommand)]
 pub enum PortVerb {
     /// List the ports of the cluster
     Ls(ReadArgs),
-    /// Tell which programs are connected to a port; without one, who is at the other end of standard input
+    /// Show the programs that are connected to a port or, without one, the peer of standard input
     Who {
-        /// HOME/NAME
+        /// The port, as HOME/NAME
         port: Option<String>,
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Print the directory in which your sockets are ports
+    /// Print your port directory; any socket that you create in it is a port
     Dir,
-    /// Make a port of a socket that exists already, or for as long as this runs of a TCP server
+    /// Publish an existing Unix socket as a port, or a TCP server for as long as this command runs
     Share {
-        /// The socket's path, or IP:PORT
+        /// Path of the Unix socket, or IP:PORT of the TCP server
         server: OsString,
-        /// The port's name in your directory
+        /// Name of the port in your port directory
         #[arg(long = "as", value_name = "NAME", value_parser = name)]
         name: Name,
-        /// For a TCP server.
+        /// Options that apply only to a TCP server.
         #[command(flatten)]
         life: Life,
     },
-    /// Let programs that speak only TCP reach a port, as you, for as long as this runs
+    /// Forward TCP connections to a port, under your user ID, for as long as this command runs
     Open {
-        /// HOME/NAME
+        /// The port, as HOME/NAME
         port: String,
-        /// Where to listen
+        /// TCP address to listen on
         #[arg(long, value_name = "IP:PORT")]
         tcp: SocketAddr,
     },
-    /// Answer calls by a program: the request is its standard input, its standard output the reply
+    /// Serve a port by running a program for each call, with the request as its standard input and its standard output
+    /// as the reply
     Serve {
-        /// The port's name in your directory
+        /// Name of the port in your port directory
         #[arg(value_parser = name)]
         name: Name,
-        /// Clients that are served at a time; the others wait
+        /// Maximum number of clients to serve at a time; others wait
         #[arg(long, value_name = "N", default_value_t = 16, value_parser = value_parser!(u16).range(1..=128))]
         at_once: u16,
-        /// Of the port.
+        /// Permissions and lifetime of the port.
         #[command(flatten)]
         life: Life,
         /// The program and its arguments
@@ -61,85 +62,86 @@ pub enum PortVerb {
     },
     /// Send a request and print the reply
     Call {
-        /// HOME/NAME, any/NAME, all/NAME, or /node/NODE/ with time, process, memory or device
+        /// The port: HOME/NAME, any/NAME, all/NAME, or /node/NODE/ followed by time, process, memory or device
         port: String,
-        /// The request; `-` is standard input [default: an empty one]
+        /// The request, or `-` to read it from standard input [default: empty]
         request: Option<OsString>,
     },
-    /// Hold messages until they are received, those of a higher priority first
+    /// Serve a message queue, which stores messages until they are received, highest priority first
     Queue {
-        /// The port's name in your directory
+        /// Name of the port in your port directory
         #[arg(value_parser = name)]
         name: Name,
-        /// Messages that it holds before senders wait; with 0 each waits for a receiver [default: what fits its memory]
+        /// Number of queued messages at which senders block; with 0, each sender waits for a receiver [default: limited
+        /// only by --memory]
         #[arg(long, value_name = "N")]
         hold: Option<u64>,
-        /// What its messages may take before senders are refused
+        /// Memory limit for queued messages; beyond it, senders are refused
         #[arg(long, value_name = "SIZE", default_value = "1G", value_parser = values::size)]
         memory: u64,
-        /// Of the port.
+        /// Permissions and lifetime of the port.
         #[command(flatten)]
         life: Life,
     },
-    /// Put a message into a queue
+    /// Send a message to a queue
     Send(SendArgs),
-    /// Take a message out of a queue and print it
+    /// Receive a message from a queue and print it
     Recv(RecvArgs),
-    /// Remove a port of yours; what `serve`, `queue` or `share` has started for it ends
+    /// Remove one of your ports, and stop the `serve`, `queue` or `share` process behind it
     Rm {
-        /// Its name in your directory
+        /// Name of the port in your port directory
         #[arg(value_parser = name)]
         name: Name,
     },
 }
 
-/// Of a port that homing serves.
+/// Permissions and lifetime of a port that homing serves.
 #[derive(Debug, Args)]
 pub struct Life {
-    /// Who may connect: those who may write, as with chmod [default: 600]
+    /// File mode of the port, as for chmod; connecting requires write permission [default: 600]
     #[arg(long, value_name = "OCTAL", value_parser = mode)]
     pub mode: Option<u32>,
-    /// Go on in the background until `homing port rm`
+    /// Keep running in the background until `homing port rm`
     #[arg(long)]
     pub keep: bool,
-    /// Be the process that --keep starts
+    /// Run as the background process that --keep starts
     #[arg(long, hide = true)]
     pub kept: bool,
 }
 
-/// `homing port send`.
+/// Arguments of `homing port send`.
 #[derive(Debug, Args)]
 pub struct SendArgs {
-    /// HOME/NAME, any/NAME or all/NAME
+    /// The queue: HOME/NAME, any/NAME or all/NAME
     pub port: String,
     /// The message [default: standard input]
     pub message: Option<OsString>,
-    /// Higher ones are received first
+    /// Message priority; higher values are received first
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(u16).range(..=i64::from(PRIORITY_MAX)))]
     pub priority: u16,
-    /// Each line of standard input is a message
+    /// Send each line of standard input as a separate message
     #[arg(long, conflicts_with = "message")]
     pub lines: bool,
-    /// Give up if the queue is full
+    /// Fail instead of waiting if the queue is full
     #[arg(long)]
     pub no_wait: bool,
 }
 
-/// `homing port recv`.
+/// Arguments of `homing port recv`.
 #[derive(Debug, Args)]
 pub struct RecvArgs {
-    /// HOME/NAME or any/NAME
+    /// The queue: HOME/NAME or any/NAME
     pub port: String,
-    /// Only what this process has sent; -v tells the sender of each message
+    /// Receive only messages from this process; -v shows the sender of each message
     #[arg(long, value_name = "HOME/PID")]
     pub from: Option<String>,
-    /// So many, one behind the other
+    /// Number of messages to receive
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub count: u64,
-    /// Leave it in the queue
+    /// Print the message without removing it from the queue
     #[arg(long, conflicts_with = "count")]
     pub peek: bool,
-    /// Give up if the queue is empty
+    /// Fail instead of waiting if the queue is empty
     #[arg(long)]
     pub no_wait: bool,
 }
@@ -152,5 +154,5 @@ fn mode(text: &str) -> Result<u32, String> {
     u32::from_str_radix(text, 8)
         .ok()
         .filter(|mode| *mode <= 0o777)
-        .ok_or_else(|| "a mode is three octal digits, such as 660".to_owned())
+        .ok_or_else(|| "a mode must be three octal digits, such as 660".to_owned())
 }

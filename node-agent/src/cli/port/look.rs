@@ -1,4 +1,4 @@
-//! `homing port ls` and `who`.
+//! `homing port ls` and `homing port who`.
 
 use std::io;
 
@@ -19,7 +19,7 @@ use crate::cli::{colourful, connect, print, print_json, show};
 #[derive(Serialize)]
 struct Listed {
     name: String,
-    /// `None` if nobody serves it.
+    /// The socket type, or `None` if no process serves the port.
     kind: Option<&'static str>,
     owner: String,
     mode: String,
@@ -40,7 +40,7 @@ struct Program {
 
 pub(super) async fn list(common: &Common, is_json: bool) -> Result<(), Failure> {
     let (rows, processes) = (rows(common).await?, processes(common).await);
-    // Without an agent, no ports may only mean that nobody has looked for them.
+    // Without an agent, an empty list may only mean that the ports have not been scanned, so report the agent error.
     let processes = if rows.is_empty() { processes? } else { processes.unwrap_or_default() };
     let listed = rows.into_iter().filter(|row| !row.port.name.path().starts_with(OF_THE_NODE)).map(
         |Row { home, port, usage }| Listed {
@@ -82,7 +82,7 @@ pub(super) async fn who(common: &Common, port: Option<&str>, is_json: bool) -> R
     let clients = match port {
         Some(port) => clients(common, port).await?,
         None => vec![control::who(&root(common), &io::stdin()).await.map_err(|error| {
-            Failure::new(ExitCode::Failed, "cannot tell who is at the other end of standard input", error)
+            Failure::new(ExitCode::Failed, "cannot identify the peer of standard input", error)
                 .next("name a port: homing port who HOME/NAME")
         })?],
     };
@@ -99,7 +99,7 @@ pub(super) async fn who(common: &Common, port: Option<&str>, is_json: bool) -> R
 }
 
 async fn clients(common: &Common, port: &str) -> Result<Vec<Party>, Failure> {
-    let (what, root) = (format!("cannot tell who is connected to {port}"), root(common));
+    let (what, root) = (format!("cannot list the clients of {port}"), root(common));
     let file = root.join(port).canonicalize().map_err(|error| failure(&what, &error))?;
     let is_it = |row: &Row| {
         root.join(&row.home).join(row.port.name.path()).canonicalize().is_ok_and(|other| other == file)
@@ -115,7 +115,7 @@ async fn clients(common: &Common, port: &str) -> Result<Vec<Party>, Failure> {
 }
 
 async fn rows(common: &Common) -> Result<Vec<Row>, Failure> {
-    control::list(&root(common)).await.map_err(|error| failure("cannot ask the relay", &error))
+    control::list(&root(common)).await.map_err(|error| failure("cannot query the relay", &error))
 }
 
 async fn processes(common: &Common) -> Result<Vec<Process>, Failure> {

@@ -1,4 +1,4 @@
-//! `homing port`: sockets that have the same path on every node.
+//! `homing port`: Unix sockets that have the same path on every node.
 
 use std::io;
 use std::path::PathBuf;
@@ -39,7 +39,7 @@ pub(super) fn port(common: &Common, verb: PortVerb) -> Result<(), Failure> {
     }
 }
 
-/// Becomes the relay, which nothing ends that ends its agent.
+/// Runs as the relay, in a separate session and cgroup so that it survives whatever terminates its agent.
 pub(super) fn relay(settings: &str) -> Result<(), Failure> {
     start_logging(false, true);
     hurry::go_as_usual();
@@ -50,20 +50,20 @@ pub(super) fn relay(settings: &str) -> Result<(), Failure> {
         let _outliving = group::outlive_agent(&settings.records);
         ports::relay::main(&settings)
     };
-    run().map_err(|error| Failure::new(ExitCode::Failed, "the relay cannot serve", error))
+    run().map_err(|error| Failure::new(ExitCode::Failed, "the relay failed", error))
 }
 
-/// The directory of all homes.
+/// Returns the root directory of all ports, which has a subdirectory for each home.
 fn root(common: &Common) -> PathBuf {
     let root = common.dirs().ports();
     std::path::absolute(&root).unwrap_or(root)
 }
 
-/// `HOME/USER`, or `HOME` for root.
+/// Returns the caller's port directory relative to the root: `HOME/USER`, or `HOME` for root.
 fn own_directory(common: &Common) -> Result<PathBuf, Failure> {
     let link = root(common).join(homing_port::user_link(rustix::process::geteuid().as_raw()));
     if !link.exists() {
-        // The agent gives one to whoever asks it anything.
+        // The agent creates a user's directory on their first request of any kind.
         block_on(async {
             connect(common).await?.ask(&Request::Events { after: u64::MAX }, |_, _| {}).await
         })??;
@@ -78,14 +78,14 @@ fn own_directory(common: &Common) -> Result<PathBuf, Failure> {
     below_root().map_err(|error: io::Error| {
         Failure::new(
             ExitCode::Failed,
-            format!("cannot find your directory in {}", root(common).display()),
+            format!("cannot find your port directory in {}", root(common).display()),
             error,
         )
-        .next("give --run-dir as the agent has it; restart an agent that is older than this command")
+        .next("use the same --run-dir as the agent, or restart the agent if it is older than this command")
     })
 }
 
-/// What the kernel has said of a port, with the way out.
+/// Converts an I/O error on a port into a failure with a suggested next step.
 fn failure(what: impl Into<String>, error: &io::Error) -> Failure {
     use io::ErrorKind::{
         AddrInUse, AlreadyExists, ConnectionRefused, NotFound, Other, PermissionDenied, WouldBlock,
@@ -93,18 +93,18 @@ fn failure(what: impl Into<String>, error: &io::Error) -> Failure {
     let (code, why, next) = match error.kind() {
         Other => return Failure::new(ExitCode::Failed, what, error),
         NotFound => (ExitCode::NotFound, "there is no such port".into(), "homing port ls"),
-        ConnectionRefused => (ExitCode::Failed, "nobody serves it".into(), "homing port ls"),
+        ConnectionRefused => (ExitCode::Failed, "no process is serving the port".into(), "homing port ls"),
         PermissionDenied => {
-            (ExitCode::NotAllowed, error.to_string(), "see its owner and mode: homing port ls")
+            (ExitCode::NotAllowed, error.to_string(), "check the port's owner and mode: homing port ls")
         }
         AddrInUse | AlreadyExists => {
-            (ExitCode::Failed, "the name is taken".into(), "choose another one, or: homing port rm NAME")
+            (ExitCode::Failed, "the name is taken".into(), "choose another name, or remove the port: homing port rm NAME")
         }
         WouldBlock => {
-            (ExitCode::UnderWay, "--timeout is over".into(), "the server may have done it all the same")
+            (ExitCode::UnderWay, "--timeout has expired".into(), "the server may have processed the request anyway")
         }
         _ if error.raw_os_error() == Some(libc::EPROTOTYPE) => {
-            (ExitCode::Failed, "it is no seqpacket port".into(), "give its path to a client of its server")
+            (ExitCode::Failed, "it is not a seqpacket port".into(), "connect to its path with a client that is meant for its server")
         }
         _ => (ExitCode::Failed, error.to_string(), "homing events"),
     };

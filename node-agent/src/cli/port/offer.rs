@@ -1,4 +1,4 @@
-//! The verbs that make a port, and the one that removes it.
+//! The verbs that create and remove ports.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -71,7 +71,7 @@ pub(super) fn open(common: &Common, port: &str, address: SocketAddr) -> Result<(
     }
     start_logging(common.verbose, common.quiet);
     block_on(async {
-        let failed = |error| Failure::new(ExitCode::Failed, format!("cannot listen at {address}"), error);
+        let failed = |error| Failure::new(ExitCode::Failed, format!("cannot listen on {address}"), error);
         let listener = TcpListener::bind(address).await.map_err(failed)?;
         print(&format!("{}\n", listener.local_addr().map_err(failed)?))?;
         tcp::open(listener, path).await;
@@ -115,12 +115,12 @@ fn refuse_full_name(common: &Common, own: &Path, name: &Name) -> Result<(), Fail
     Err(Failure::new(ExitCode::NotFound, what, why).next(next))
 }
 
-/// Where a port of this user is.
+/// The name and paths of one of the caller's ports.
 struct Place {
-    /// `HOME/NAME`.
+    /// The port's full name, `HOME/NAME`.
     name: String,
     path: PathBuf,
-    /// The directory of this node, and the path below it.
+    /// This node's port directory, to which `relative_name` is relative.
     home: PathBuf,
     below_home: Name,
 }
@@ -132,10 +132,10 @@ impl Place {
         let why = match Name::try_from(below_home.display().to_string()) {
             Err(why) => why,
             Ok(_) if below_home.starts_with(OF_THE_NODE) => {
-                format!("the node tells of itself below {OF_THE_NODE}/")
+                format!("names below {OF_THE_NODE}/ are reserved for the node's own status ports")
             }
             Ok(_) if path.as_os_str().len() > PATH_BYTES_MAX => {
-                format!("the path of a socket has at most {PATH_BYTES_MAX} bytes")
+                format!("the path of a socket can have at most {PATH_BYTES_MAX} bytes")
             }
             Ok(below_home) => {
                 let home = root(common).join(HOME);
@@ -145,13 +145,13 @@ impl Place {
         Err(Failure::new(ExitCode::Usage, format!("{} cannot be a port", path.display()), why))
     }
 
-    /// Removes the file that was just made if it exceeds a limit, since other nodes would not get it. A check beforehand
-    /// would let concurrent commands pass together.
+    /// Removes the newly created file if it exceeds a limit, since other nodes would not mirror it. Checking before
+    /// creation would let concurrent commands pass together.
     fn keep_within_limits(&self, made: &Path) -> Result<(), Failure> {
         check_limits(&self.home, &self.below_home).map_err(|excess| {
-            // Its owner may have removed it already.
+            // The owner may have removed the file already.
             let _ = fs::remove_file(made);
-            Failure::new(ExitCode::Failed, format!("cannot make {}", self.name), excess)
+            Failure::new(ExitCode::Failed, format!("cannot create {}", self.name), excess)
                 .next("remove ports that are not in use: homing port ls, homing port rm NAME")
         })
     }
@@ -161,23 +161,24 @@ impl Place {
         let file = socket.metadata().ok().filter(|file| file.file_type().is_socket());
         let file = file.ok_or_else(|| refuse(ExitCode::NotFound, "it is neither a socket nor IP:PORT"))?;
         if ![0, file.uid()].contains(&geteuid().as_raw()) {
-            return Err(refuse(ExitCode::NotAllowed, "only its owner and root can"));
+            return Err(refuse(ExitCode::NotAllowed, "only the socket's owner and root can share it"));
         }
         if life.mode.is_some() {
-            return Err(refuse(ExitCode::Usage, "its own mode holds on every node")
-                .next("chmod it, and leave --mode out"));
+            return Err(refuse(ExitCode::Usage, "an existing socket keeps its own mode on every node")
+                .next("change it with chmod, and omit --mode"));
         }
         let link = socket
             .file_name()
             .filter(|name| is_of_postgres(name))
             .map_or(self.path.clone(), |name| self.path.join(name));
         let made = make_parent(&link).and_then(|()| symlink(std::path::absolute(socket)?, &link));
-        made.map_err(|error| failure(format!("cannot make {}", self.name), &error))?;
+        made.map_err(|error| failure(format!("cannot create {}", self.name), &error))?;
         self.keep_within_limits(&link)?;
         print_bytes(format!("{}\n", self.name).as_bytes())
     }
 
-    /// Prints the name once clients can connect, and works until a signal comes or the file is removed.
+    /// Binds the port and prints its name once clients can connect. Then serves it until a signal arrives or its file
+    /// is removed.
     fn serve<L, F: Future<Output = io::Result<()>>>(
         &self,
         life: &Life,
@@ -207,7 +208,7 @@ impl Place {
     }
 }
 
-/// Ends with the first of them.
+/// Runs `work` on `count` threads and returns the result of the first one that finishes.
 async fn on_threads(count: u16, work: impl Fn() -> io::Result<()> + Send + Sync + 'static) -> io::Result<()> {
     let (work, (ends, mut ended)) = (Arc::new(work), mpsc::unbounded_channel());
     for _ in 0..count {
@@ -218,7 +219,8 @@ async fn on_threads(count: u16, work: impl Fn() -> io::Result<()> + Send + Sync 
     ended.recv().await.unwrap_or(Ok(()))
 }
 
-/// Runs this command line once more and returns the name that it prints; if it fails, it has said why itself.
+/// Reruns this command line as a background process and returns the port name that it prints. If the child fails, it
+/// prints its own error and this process exits with its status.
 fn start_in_background() -> io::Result<String> {
     let mut args: Vec<OsString> = std::env::args_os().skip(1).collect();
     args.iter_mut().filter(|arg| *arg == "--keep").take(1).for_each(|arg| *arg = "--kept".into());
@@ -240,7 +242,7 @@ fn leave_terminal() -> io::Result<()> {
     Ok(rustix::stdio::dup2_stdout(&nowhere)?)
 }
 
-/// The mode of the socket decides who may connect, not that of a directory.
+/// Creates the parent directories with mode 755, so that only the socket's own mode decides who may connect.
 fn make_parent(path: &Path) -> io::Result<()> {
     with_mode(0o755, || path.parent().map_or(Ok(()), fs::create_dir_all))
 }
@@ -252,7 +254,7 @@ fn with_mode<T>(mode: u32, make: impl FnOnce() -> T) -> T {
     made
 }
 
-/// libpq is given a directory, and looks for this name in it.
+/// Returns whether this is the name of a PostgreSQL socket. libpq is given a directory and looks for such a name in it.
 fn is_of_postgres(name: &OsStr) -> bool {
     name.as_encoded_bytes().starts_with(b".s.PGSQL.")
         && Path::new(name).extension().is_some_and(|last| last != "lock")

@@ -29,13 +29,13 @@ pub(super) fn call(common: &Common, port: &str, request: OsString) -> Result<(),
     let ask = |name: &str| {
         let port = reach(common, name)?;
         let reply = port.set_timeout(common.timeout).and_then(|()| port.call(&request, &[]));
-        reply.map_err(|error| failure(format!("the call of {name} has failed"), &error))
+        reply.map_err(|error| failure(format!("the call to {name} failed"), &error))
     };
     thread::scope(|scope| {
         let calls: Vec<_> = names.iter().map(|name| scope.spawn(|| ask(name))).collect();
         all_of(
             common,
-            calls.into_iter().map(|call| print_bytes(&call.join().expect("a call does not panic")?.body)),
+            calls.into_iter().map(|call| print_bytes(&call.join().expect("the thread that makes a call does not panic")?.body)),
         )
     })
 }
@@ -51,14 +51,14 @@ pub(super) fn send(common: &Common, args: SendArgs) -> Result<(), Failure> {
                     Ok(true) => Ok(()),
                     Ok(false) => Err(Failure::new(
                         ExitCode::Refused,
-                        format!("{name} has not taken {what}"),
-                        "it is full",
+                        format!("{name} did not accept {what}"),
+                        "the queue is full",
                     )),
                     Err(error) if error.kind() == io::ErrorKind::Other => {
-                        Err(failure(format!("{name} has not taken {what}"), &error))
+                        Err(failure(format!("{name} did not accept {what}"), &error))
                     }
                     Err(error) => {
-                        Err(failure(format!("cannot tell whether {name} has taken {what}"), &error))
+                        Err(failure(format!("cannot determine whether {name} accepted {what}"), &error))
                     }
                 }
             }),
@@ -84,11 +84,11 @@ pub(super) fn recv(common: &Common, args: &RecvArgs) -> Result<(), Failure> {
             client::get(&queue, args.from.as_deref().unwrap_or_default(), patience(common, args.no_wait));
         let got = got.map_err(|error| failure(&what, &error))?;
         let (priority_and_sender, body) =
-            got.ok_or_else(|| Failure::new(ExitCode::Refused, &what, "it has none"))?;
+            got.ok_or_else(|| Failure::new(ExitCode::Refused, &what, "the queue has no matching message"))?;
         if common.verbose {
             talk(common, &priority_and_sender);
         }
-        // What cannot be written stays in the queue.
+        // Print before acknowledging, so that a message that cannot be written stays in the queue.
         print_bytes(&body)?;
         if !args.peek {
             client::done(&queue)
@@ -98,7 +98,7 @@ pub(super) fn recv(common: &Common, args: &RecvArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The ports that a name stands for.
+/// Expands `all/NAME` into the port of each home. Any other name is returned unchanged.
 fn each(common: &Common, port: &str) -> Vec<String> {
     let (Ok(name), Ok(homes)) = (Path::new(port).strip_prefix(ALL), fs::read_dir(root(common).join(port)))
     else {
@@ -111,14 +111,16 @@ fn each(common: &Common, port: &str) -> Vec<String> {
     if names.is_empty() { vec![port.to_owned()] } else { names }
 }
 
-/// That a port was made, is served again or has another mode may not be known on this node yet.
+/// Connects to a port, retrying briefly: its creation, restart or change of mode may not have propagated to this node
+/// yet.
 fn reach(common: &Common, name: &str) -> Result<Port, Failure> {
     let path = root(common).join(name);
     let patience = common.timeout.unwrap_or(SPREADS_WITHIN).min(SPREADS_WITHIN);
     retry(patience, || Port::to(&path)).map_err(|error| failure(format!("cannot reach {name}"), &error))
 }
 
-/// Nodes tell of themselves through their relays, which run while the cluster has a port: so it gets one for a moment.
+/// Makes sure that a node's status port exists. Relays serve these ports, but run only while the cluster has at least
+/// one port, so this creates a temporary one.
 fn wake(common: &Common, name: String) -> Result<String, Failure> {
     let path = root(common).join(&name);
     if !path.exists() {
@@ -140,7 +142,7 @@ fn retry<T>(patience: Duration, attempt: impl Fn() -> io::Result<T>) -> io::Resu
     }
 }
 
-/// Does all of them; tells every failure, and ends with the last.
+/// Consumes all results. Prints each failure except the last, which it returns.
 fn all_of(common: &Common, results: impl Iterator<Item = Result<(), Failure>>) -> Result<(), Failure> {
     let last = results.filter_map(Result::err).reduce(|earlier, later| {
         crate::cli::output::warn(common, &earlier);
@@ -161,7 +163,7 @@ fn body(given: OsString) -> Result<Vec<u8>, Failure> {
     if io::stdin().take(BODY_BYTES_MAX + 1).read_to_end(&mut body).map_err(unreadable)? as u64
         > BODY_BYTES_MAX
     {
-        return Err(Failure::new(ExitCode::Failed, "nothing was sent", "a message has at most 1 GiB"));
+        return Err(Failure::new(ExitCode::Failed, "nothing was sent", "a message can have at most 1 GiB"));
     }
     Ok(body)
 }

@@ -1,4 +1,4 @@
-//! Sizes and times as people type them.
+//! Parses sizes and durations in the forms that people commonly type.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -6,22 +6,24 @@ use std::time::Duration;
 use crate::cli::args::Common;
 use crate::cli::talk;
 
-/// A time: with units such as `1h30m` or `10 min`, as Slurm writes it (`1:30:00`, `1-00:00:00`), or in seconds.
+/// Parses a duration: with units (`1h30m`, `10 min`), in Slurm's format (`1:30:00`, `1-00:00:00`), or as plain seconds.
 pub(in crate::cli) fn duration(text: &str) -> Result<Duration, String> {
     let parsed = match text.trim() {
         digits if is_number(digits) => digits.parse().ok().map(Duration::from_secs),
         clock if clock.contains(':') => on_a_clock(clock),
-        // To one it is a month, to another one a minute.
+        // `M` is ambiguous: it could mean months or minutes.
         unclear if unclear.contains('M') => None,
         units => humantime::parse_duration(units).ok(),
     };
     let parsed = parsed.filter(|&time| time > Duration::ZERO && time <= DURATION_MAX);
     parsed.ok_or_else(|| {
-        format!("`{text}` is no time such as 500ms, 30s, 10m, 1h30m or 1:30:00, of at most a year")
+        format!("`{text}` is not a valid time; use a form such as 500ms, 30s, 10m, 1h30m or 1:30:00, up to \
+         one year")
     })
 }
 
-/// From `[DAYS-]HOURS:MINUTES:SECONDS`. Two numbers alone would be hours and minutes to some, minutes and seconds to others.
+/// Parses `[DAYS-]HOURS:MINUTES:SECONDS`. Two fields are rejected, since they could mean hours and minutes or minutes
+/// and seconds.
 fn on_a_clock(text: &str) -> Option<Duration> {
     let number = |digits: &str| is_number(digits).then(|| digits.parse::<u64>().ok()).flatten();
     let (days, clock) = text.split_once('-').unwrap_or(("0", text));
@@ -32,22 +34,22 @@ fn on_a_clock(text: &str) -> Option<Duration> {
     hours.checked_mul(3600)?.checked_add(seconds).map(Duration::from_secs)
 }
 
-/// An amount of memory in bytes: a whole number of them, or with a unit such as in `4G`, `4GB`, `4 GiB` or `1.5g`. All units
-/// are powers of 1024.
+/// Parses a size into bytes: a plain integer, or a number with a unit, such as `4G`, `4GB`, `4 GiB` or `1.5g`. All
+/// units are powers of 1024.
 pub(in crate::cli) fn size(text: &str) -> Result<u64, String> {
     let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
     let parsed = if unit.is_empty() {
         is_number(number).then(|| number.parse().ok()).flatten()
     } else {
-        // No signs, no exponents.
+        // Reject signs and exponents.
         let is_plain = number.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'.' | b' '))
             && unit.bytes().all(|byte| byte.is_ascii_alphabetic());
         is_plain.then(|| parse_size::Config::new().with_binary().parse_size(text).ok()).flatten()
     };
-    parsed.ok_or_else(|| format!("`{text}` is no size such as 512M, 2G or 1.5 GiB"))
+    parsed.ok_or_else(|| format!("`{text}` is not a valid size; use a form such as 512M, 2G or 1.5 GiB"))
 }
 
-/// Memory for programs.
+/// A memory size from the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
     bytes: u64,
@@ -55,18 +57,18 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// So many bytes. Who may have meant another amount is told.
+    /// Returns the size in bytes, and prints a warning if the user probably forgot the unit.
     pub(in crate::cli) fn in_bytes(self, common: &Common) -> u64 {
         self.doubt().into_iter().for_each(|doubt| talk(common, &doubt));
         self.bytes
     }
 
-    /// What to tell somebody who gives bytes and may have meant something else: no program is so small.
+    /// Returns a warning if the size has no unit and is smaller than any real program.
     fn doubt(&self) -> Option<String> {
         let Memory { bytes, has_unit } = self;
         let is_doubtful = !has_unit && (1..SMALLEST_PROGRAM_BYTES).contains(bytes);
         is_doubtful
-            .then(|| format!("{bytes} means {bytes} bytes of memory; {bytes} MiB are written {bytes}M"))
+            .then(|| format!("{bytes} means {bytes} bytes of memory; for {bytes} MiB, write {bytes}M"))
     }
 }
 

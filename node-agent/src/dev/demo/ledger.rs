@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use super::Summary;
 
-/// The work of all workers, which are identified by their PIDs.
+/// The work assigned to all workers, which are identified by their PIDs.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     /// Every number below this one has been assigned.
@@ -73,22 +73,22 @@ impl Ledger {
         true
     }
 
-    /// Whether a process is one of the workers.
+    /// Returns whether a process is one of the workers.
     pub(super) fn has_worker(&self, pid: u32) -> bool {
         self.workers.contains_key(&pid)
     }
 
-    /// The number of results that have come through the pipe.
+    /// Returns the number of results that have come through the pipe.
     pub(super) fn results(&self) -> u64 {
         self.results
     }
 
-    /// The number of workers whose output is complete.
+    /// Returns the number of workers whose output is complete.
     pub(super) fn finished(&self) -> usize {
         self.last_lines.len()
     }
 
-    /// The outcome, once all workers have finished.
+    /// Returns the outcome, once all workers have finished.
     pub(super) fn into_summary(mut self, moves: u32) -> Summary {
         self.last_lines.sort();
         let primes = self.workers.values().map(|worker| worker.primes).sum();
@@ -96,20 +96,21 @@ impl Ledger {
     }
 }
 
-/// The primes in a range, by the sieve of Eratosthenes.
+/// Returns the primes in a range, using the sieve of Eratosthenes.
 fn sieve(range: Range<u64>) -> Vec<u64> {
     let mut is_prime: Vec<bool> = range.clone().map(|number| number >= 2).collect();
     for factor in 2..=range.end.isqrt() {
         let mut multiple = range.start.next_multiple_of(factor).max(factor * factor);
         while multiple < range.end {
-            is_prime[usize::try_from(multiple - range.start).expect("an index of the vector")] = false;
+            is_prime[usize::try_from(multiple - range.start).expect("the offset is an index into the vector")] = false;
             multiple += factor;
         }
     }
     range.zip(is_prime).filter_map(|(number, is_prime)| is_prime.then_some(number)).collect()
 }
 
-/// Tens of milliseconds of a worker's CPU time: its system calls are no reason to stay at home, and it stops promptly.
+/// Numbers per range. A range takes tens of milliseconds of CPU time, so a worker makes too few system calls to be kept
+/// at home, and still stops promptly.
 const RANGE_LENGTH: u64 = 10_000;
 
 #[cfg(test)]
@@ -129,10 +130,10 @@ mod tests {
         let mut ledger = Ledger::default();
         let (first, second) = (ledger.assign(7).expected, ledger.assign(7).expected);
         assert_eq!(first, "worker 7: 1229 primes from 0 to 9999");
-        assert!(!ledger.accept(&second), "a line is lost");
-        assert!(!ledger.accept(&first.replace("1229", "1228")), "a line is wrong");
+        assert!(!ledger.accept(&second), "a lost line should be rejected");
+        assert!(!ledger.accept(&first.replace("1229", "1228")), "a wrong line should be rejected");
         assert!(ledger.accept(&first));
-        assert!(!ledger.accept(&first), "a line is repeated");
+        assert!(!ledger.accept(&first), "a repeated line should be rejected");
         ledger.retire(7);
         assert!(ledger.accept(&second));
         assert_eq!(ledger.finished(), 0);

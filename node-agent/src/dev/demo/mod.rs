@@ -1,7 +1,7 @@
-//! `homing dev --demo`: a shell script starts workers, and they spread over the nodes by load.
+//! `homing dev --demo`: a shell script starts workers, and the load balancer spreads them over the nodes.
 //!
-//! The demo moves nothing itself. `script` starts the workers and serves their pipe and TCP connections, `ledger` knows
-//! what they must write, and this module reports where they run.
+//! The demo migrates nothing itself. `script` starts the workers and serves their pipe and TCP connections, `ledger`
+//! knows what they must write, and this module reports where they run.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -22,12 +22,12 @@ use script::{Script, ScriptError};
 mod ledger;
 mod script;
 
-/// What the demo reports while it runs.
+/// A progress update from the running demo.
 #[derive(Clone, Debug)]
 pub enum Progress {
     /// The script has started.
     Started {
-        /// How many workers it starts.
+        /// Number of workers that the script starts.
         workers: usize,
     },
     /// The agent has logged an event about a process, such as a migration.
@@ -36,7 +36,7 @@ pub enum Progress {
     Status {
         /// The number of workers at each node, by the node's name.
         placement: BTreeMap<String, usize>,
-        /// The results that were checked so far.
+        /// Number of results that have been checked so far.
         results: u64,
     },
 }
@@ -46,13 +46,13 @@ pub enum Progress {
 pub struct Summary {
     /// The last line that each worker wrote, with its totals.
     pub output: Vec<String>,
-    /// The primes that the workers found.
+    /// Number of primes that the workers found.
     pub primes: usize,
-    /// They tested every number below this one.
+    /// The workers tested every number below this one.
     pub below: u64,
-    /// The results, each of which came through the pipe and through a TCP connection.
+    /// Number of results. Each came through the pipe and through a TCP connection.
     pub results: u64,
-    /// Completed migrations.
+    /// Number of completed migrations.
     pub moves: u32,
 }
 
@@ -69,7 +69,7 @@ pub async fn run(
 ) -> Result<Summary, Failure> {
     let failed = |error: ScriptError| {
         Failure::from_error(ExitCode::Failed, "the demo failed", &error)
-            .next("see it line by line: homing dev --demo | cat")
+            .next("to see its progress line by line: homing dev --demo | cat")
     };
     let workers = worker_count(nodes);
     let script = Script::start(homing, places, workers).await.map_err(failed)?;
@@ -82,7 +82,8 @@ pub async fn run(
     Ok(ledger.into_inner().into_summary(moves.get()))
 }
 
-/// The nodes divide this machine's cores, so the workers overload `n1` only if there are more of them than its share.
+/// Returns the number of workers to start. The nodes divide this machine's cores, so `n1` is overloaded only by more
+/// workers than its share.
 fn worker_count(nodes: u8) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     cores.max(2 * usize::from(nodes))
@@ -119,7 +120,8 @@ async fn observe(
     }
 }
 
-/// Asks the agent of `n1`. The workers do not depend on it, so a missing answer does not end the demo.
+/// Sends a request to the agent of `n1`. The workers do not depend on the agent, so a missing reply does not end the
+/// demo.
 async fn ask(socket: &Path, request: Request) -> Option<Response> {
     Client::connect(socket).await.ok()?.ask(&request, |_, _| {}).await.ok()
 }

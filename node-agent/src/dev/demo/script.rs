@@ -32,7 +32,7 @@ impl Script {
     /// Starts the script with `homing run`, as a user would.
     ///
     /// # Errors
-    /// [`ScriptError::Start`].
+    /// [`ScriptError::Start`] if the script cannot be written or started.
     pub(super) async fn start(homing: &Path, places: &Places, workers: usize) -> Result<Script, ScriptError> {
         let directory = places.root();
         for (name, text) in [("workers.sh", SCRIPT), ("primes.pl", WORKER)] {
@@ -43,12 +43,12 @@ impl Script {
         let mut command = Command::new(homing);
         command.arg("--socket").arg(places.socket()).args(["run", "--", "sh", "workers.sh"]);
         command.current_dir(directory).env("WORKERS", workers.to_string()).env("PORT", port.to_string());
-        // In a process group of its own it does not get Ctrl-C, so the workers can finish and print their totals.
+        // A separate process group keeps Ctrl-C from the workers, so they can finish and print their totals.
         command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped());
         Ok(Script { child: command.spawn().map_err(ScriptError::Start)?, listener, workers })
     }
 
-    /// Hands out ranges until `stop` becomes true, checks all output, and waits for the script's end.
+    /// Assigns ranges until `stop` becomes true, checks all output, and waits for the script to exit.
     ///
     /// # Errors
     /// [`ScriptError`] if anything was lost, repeated or changed, or if a worker or the script failed.
@@ -69,7 +69,7 @@ impl Script {
 
 impl Drop for Script {
     fn drop(&mut self) {
-        // The child has an id until it is reaped, so the number cannot belong to another process group.
+        // The child's PID is not reused until it is reaped, so it cannot refer to another process group.
         if let Some(group) = self.child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)) {
             // The group may be empty already.
             let _ = kill_process_group(group, Signal::KILL);
@@ -82,7 +82,7 @@ impl Drop for Script {
 pub(super) enum ScriptError {
     #[error("cannot start the script")]
     Start(#[source] io::Error),
-    #[error("a worker ended before its work was done")]
+    #[error("a worker exited before its work was done")]
     Ended,
     #[error("the pipe or a connection of the workers is broken")]
     Broken(#[source] io::Error),
@@ -96,7 +96,7 @@ pub(super) enum ScriptError {
     Failed(ExitStatus),
 }
 
-/// Accepts one worker's connection, which is never opened again, and closes it when the demo stops.
+/// Accepts and serves one worker's connection, and closes it when the demo stops. A worker never reconnects.
 async fn serve_worker(
     listener: &TcpListener,
     ledger: &RefCell<Ledger>,
@@ -123,7 +123,7 @@ async fn serve_worker(
     }
 }
 
-/// Reads the workers' common standard output to its end.
+/// Reads and checks the workers' shared standard output until EOF.
 async fn check_pipe(pipe: ChildStdout, ledger: &RefCell<Ledger>, workers: usize) -> Result<(), ScriptError> {
     let mut lines = BufReader::new(pipe).lines();
     while let Some(line) = in_time(lines.next_line()).await? {
@@ -146,5 +146,5 @@ wait
 
 const WORKER: &str = include_str!("primes.pl");
 
-/// Longer than one range and one migration take together, even on an emulated machine.
+/// Timeout for a worker's response. It is longer than one range plus one migration, even on an emulated machine.
 const RESPONSE_MAX: Duration = Duration::from_secs(60);

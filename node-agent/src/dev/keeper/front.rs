@@ -1,4 +1,4 @@
-//! The keeper's end of a conversation with the front.
+//! The keeper's connection to a frontend, the `homing dev` command in the user's terminal.
 
 use std::io;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use transport::frame::{Reader, Writer};
 
 use super::protocol::{FromKeeper, ToKeeper};
 
-/// The front that holds the nodes.
+/// A connection to a frontend.
 #[derive(Debug)]
 pub(super) struct Front {
     pid: u32,
@@ -48,20 +48,20 @@ impl Front {
         self.pid
     }
 
-    /// What it wants; `None` once it is gone.
+    /// Receives the frontend's next request, or `None` once it has disconnected.
     pub(super) async fn wish(&mut self) -> Option<ToKeeper> {
         self.wishes.recv().await
     }
 
-    /// Tells it something. A front that reads nothing loses words, and a front that is gone needs none.
+    /// Queues a message for the frontend. It is dropped if the frontend is not reading or has disconnected.
     pub(super) fn tell(&self, word: FromKeeper) {
         let _ = self.words.try_send(word);
     }
 
-    /// Waits until it has heard everything.
+    /// Waits until all queued messages are written, then closes the connection.
     pub(super) async fn farewell(self) {
         drop(self.words);
-        // One that reads nothing is left alone.
+        // Give up if the frontend is not reading.
         let _ = timeout(FAREWELL_MAX, self.writing).await;
     }
 }

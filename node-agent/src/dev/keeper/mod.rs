@@ -1,15 +1,15 @@
-//! The keeper: the process that holds the nodes of `homing dev`; the hidden verb `dev-keeper`.
+//! The keeper: the process that owns the nodes of `homing dev`. It runs as the hidden verb `dev-keeper`.
 //!
-//! The nodes live in pipes and threads of whoever makes them, and with them the bodies that are away. So that is
-//! not the command in the user's terminal, the *front*, but a process in a session of its own, which neither Ctrl-C
-//! nor `kill -9` of the front reaches:
+//! The nodes, and the bodies on them, depend on pipes and threads of the process that created them. That process is
+//! therefore not the command in the user's terminal (the *frontend*), but a process in its own session, which is not
+//! affected by Ctrl-C or by `kill -9` of the frontend:
 //!
-//! - The front starts the keeper with one end of a socket pair as its standard input. While that conversation lasts,
-//!   the front holds the nodes; [`ToKeeper::Stop`] brings every process home and ends everything.
-//! - When the front dies without that word, the keeper keeps everything as it is: bodies run on. The next front
-//!   finds it by its socket, hears that it is [`FromKeeper::Orphaned`], and says the word that the dead one did not.
-//! - When the keeper itself is killed, the nodes end at once and the bodies in them; the first node's agent and
-//!   wardens are ended by the next keeper.
+//! - The frontend starts the keeper with one end of a socket pair as its standard input, and controls the nodes while
+//!   that connection is open. [`ToKeeper::Stop`] brings every process home and stops everything.
+//! - If the frontend dies without sending `Stop`, the keeper changes nothing, and bodies keep running. The next
+//!   frontend finds the keeper's socket, receives [`FromKeeper::Orphaned`], and sends `Stop`.
+//! - If the keeper itself is killed, the nodes and the bodies on them end immediately. The next keeper terminates the
+//!   first node's agent and wardens.
 
 use std::fs;
 use std::io;
@@ -33,9 +33,9 @@ mod front;
 pub mod protocol;
 mod recall;
 
-/// Runs the verb: makes `count` nodes and keeps them until it is told to stop.
+/// Runs the verb: creates `count` nodes and keeps them running until it is asked to stop.
 ///
-/// What goes wrong is told to the front, so this needs no standard error.
+/// Errors are sent to the frontend, so standard error is not needed.
 #[must_use]
 pub fn main(places: &Places, count: u8, balance: bool) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -52,7 +52,7 @@ async fn keep(places: &Places, count: u8, balance: bool) -> Result<(), KeeperErr
             keeper.serve(front).await
         }
         Err(error) => {
-            let what = "cannot make the nodes on this machine";
+            let what = "cannot create the nodes on this machine";
             let failure = Failure::from_error(ExitCode::Failed, what, &error).next("homing doctor");
             front.tell(FromKeeper::Failed(failure));
             front.farewell().await;
@@ -100,7 +100,7 @@ impl Keeper {
                 Event::Wish(ToKeeper::Stop) => break,
                 Event::FrontGone => front = None,
                 Event::Caller(caller) => {
-                    // One that has gone already says nothing and needs no answer.
+                    // This fails only if the new frontend has already disconnected.
                     let Ok(caller) = Front::new(caller) else { continue };
                     match &front {
                         Some(holder) => caller.tell(FromKeeper::Held { by: holder.pid() }),
@@ -123,7 +123,7 @@ impl Keeper {
     async fn stop(self, front: Option<Front>) -> Result<(), KeeperError> {
         let wardens = self.places.node(&node_name(1)).wardens();
         recall::recall(&wardens, |sentence| say(front.as_ref(), sentence)).await;
-        // Before the last word: who hears it may start the next keeper at once.
+        // Release everything before sending `Stopped`: its receiver may start the next keeper immediately.
         drop(self);
         if let Some(front) = front {
             front.tell(FromKeeper::Stopped);
@@ -146,7 +146,7 @@ fn say(front: Option<&Front>, sentence: String) {
     }
 }
 
-/// The conversation with the front that has started this keeper: its standard input.
+/// Returns the connection to the frontend that started this keeper, which is its standard input.
 fn starter() -> Result<UnixStream, KeeperError> {
     let socket = io::stdin().as_fd().try_clone_to_owned().map_err(KeeperError::Front)?;
     let socket = std::os::unix::net::UnixStream::from(socket);
@@ -154,19 +154,19 @@ fn starter() -> Result<UnixStream, KeeperError> {
     UnixStream::from_std(socket).map_err(KeeperError::Front)
 }
 
-/// For root alone: whoever talks to a keeper can end every node.
+/// Binds the keeper's socket, accessible only to root, since any client can stop all nodes.
 fn listen(socket: &Path) -> io::Result<UnixListener> {
     let listener = UnixListener::bind(socket)?;
     fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
     Ok(listener)
 }
 
-/// Why nodes are not kept.
+/// A failure of the keeper.
 #[derive(Debug, Error)]
 enum KeeperError {
     #[error("cannot run the keeper's event loop")]
     Loop(#[source] io::Error),
-    #[error("cannot talk to the command that asked for the nodes")]
+    #[error("cannot communicate with the `homing dev` command that started the nodes")]
     Front(#[source] io::Error),
     #[error("cannot leave the terminal's session")]
     Session(#[source] io::Error),

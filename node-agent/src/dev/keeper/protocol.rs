@@ -1,31 +1,32 @@
-//! What the front of `homing dev` and its keeper say to each other.
+//! Messages between the frontend of `homing dev` and its keeper.
 
 use machine::exit::Failure;
 use serde::{Deserialize, Serialize};
 
-/// From the keeper to a front. The first word tells a front that comes by the socket where it stands.
+/// A message from the keeper to a frontend. A frontend that connects to the socket first receives `InUse` or
+/// `Orphaned`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromKeeper {
-    /// Another front, this process, holds the nodes.
+    /// Another frontend controls the nodes.
     Held {
-        /// Its pid.
+        /// PID of that frontend.
         by: u32,
     },
-    /// The nodes' front is gone; they are held by whoever reads this.
+    /// The previous frontend is gone, so the receiver now controls the nodes.
     Orphaned,
-    /// The nodes that this front asked for are up.
+    /// The nodes that this frontend requested are up.
     Ready,
-    /// They could not be made, and nothing of them is left.
+    /// The nodes could not be created, and everything was cleaned up.
     Failed(Failure),
-    /// A sentence for the user.
+    /// A message to show to the user.
     Said(String),
-    /// Everything has ended, and nothing is left.
+    /// All nodes have stopped, and everything was cleaned up.
     Stopped,
 }
 
-/// From a front to the keeper.
+/// A request from a frontend to the keeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToKeeper {
-    /// Bring every process home, then end.
+    /// Bring every process home, then stop the nodes and exit.
     Stop,
 }

@@ -1,7 +1,7 @@
-//! Bringing home every process that is away.
+//! Brings home every process that is away.
 //!
-//! The home wardens are asked, not their agent: the sockets in the first node's directory are exactly the families
-//! that may be away, while an agent's list may be a second old, or the agent dead.
+//! The requests go directly to the home wardens, not to their agent: the sockets in the first node's directory are
+//! exactly the families that may be away, while the agent's list may be a second old and the agent may be dead.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,14 +16,14 @@ use wardens::control::{FromWarden, ToWarden, WardenRole, WardenStatus};
 
 use super::super::remains;
 
-/// Brings home the families whose home wardens have their sockets in `wardens`; `say` hears of each, also of those
-/// that cannot come.
+/// Brings home the families whose home wardens have their sockets in `wardens`. Each success or failure is passed to
+/// `report`.
 pub(super) async fn recall(wardens: &Path, say: impl Fn(String)) {
     let deadline = Instant::now() + RECALL_MAX;
     for socket in remains::sockets(wardens) {
         let status = match ask(&socket, ToWarden::Status, deadline).await.and_then(status) {
             Ok(status) if status.role == WardenRole::Home => status,
-            // A warden ends when its process is home, or has ended.
+            // A warden exits when its process has come home or exited.
             Ok(_) | Err(RecallError::Connect(_) | RecallError::Gone) => continue,
             Err(error) => {
                 say(format!("cannot bring a process home: {}: {}", socket.display(), chain(&error)));
@@ -33,17 +33,17 @@ pub(super) async fn recall(wardens: &Path, say: impl Fn(String)) {
         let (pid, from) = (status.process.pid, status.at.clone());
         match bring_home(&socket, status, deadline).await {
             Ok(false) => {}
-            Ok(true) => say(format!("{pid} is home again from {from} and goes on")),
+            Ok(true) => say(format!("{pid} is home again from {from} and keeps running")),
             Err(_) if proc::process(pid).is_none_or(|process| process.zombie) => {}
             Err(error) => {
                 let why = chain(&error);
-                say(format!("cannot bring {pid} home from {from}: {why}; it ends with that node"));
+                say(format!("cannot bring {pid} home from {from}: {why}; it will be killed when that node stops"));
             }
         }
     }
 }
 
-/// Brings one family home; false if it was there.
+/// Brings one family home. Returns false if it was already there.
 async fn bring_home(socket: &Path, mut status: WardenStatus, deadline: Instant) -> Result<bool, RecallError> {
     loop {
         if status.at == status.home_name && !status.moving {
@@ -51,7 +51,7 @@ async fn bring_home(socket: &Path, mut status: WardenStatus, deadline: Instant) 
         }
         match ask(socket, ToWarden::Recall, deadline).await? {
             FromWarden::Moved(_) => return Ok(true),
-            // It may be on the move, and can come home once it has arrived.
+            // The family may be migrating, and can come home once that has finished.
             FromWarden::Failed { reason, .. } => match Instant::now() + RETRY < deadline {
                 true => sleep(RETRY).await,
                 false => return Err(RecallError::Refused(reason.into())),
@@ -66,12 +66,12 @@ async fn bring_home(socket: &Path, mut status: WardenStatus, deadline: Instant) 
     }
 }
 
-/// What a warden answers in the end.
+/// Sends a request to a warden and returns its final reply, skipping progress messages.
 async fn ask(socket: &Path, question: ToWarden, deadline: Instant) -> Result<FromWarden, RecallError> {
     let asking = async {
         let stream = UnixStream::connect(socket).await.map_err(RecallError::Connect)?;
         let (reader, writer) = stream.into_split();
-        // Both halves stay open until the answer is there.
+        // Keep both halves open until the reply has arrived.
         let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
         writer.send(&question, &[]).await.map_err(RecallError::Talk)?;
         loop {
@@ -92,24 +92,24 @@ fn status(answer: FromWarden) -> Result<WardenStatus, RecallError> {
     }
 }
 
-/// Why a family stays away.
+/// A failure to bring a family home.
 #[derive(Debug, Error)]
 enum RecallError {
-    #[error("its warden cannot be reached")]
+    #[error("cannot connect to the family's warden")]
     Connect(#[source] std::io::Error),
-    #[error("its warden cannot be talked to")]
+    #[error("cannot communicate with the family's warden")]
     Talk(#[source] FrameError),
-    #[error("its warden has ended")]
+    #[error("the family's warden has exited")]
     Gone,
-    #[error("its warden said: {0}")]
+    #[error("the family's warden refused: {0}")]
     Refused(String),
-    #[error("its warden answered something else than was asked")]
+    #[error("the family's warden sent an unexpected reply")]
     Nonsense,
-    #[error("its warden needs more than {} s", RECALL_MAX.as_secs())]
+    #[error("the family's warden did not finish within {} s", RECALL_MAX.as_secs())]
     Late,
 }
 
-/// For all families together.
+/// Total time allowed for recalling all families.
 const RECALL_MAX: Duration = Duration::from_secs(30);
 
 const RETRY: Duration = Duration::from_millis(50);

@@ -34,20 +34,20 @@ fn each_lack_is_named_and_has_its_exit_code() {
         other => panic!("{other:?}"),
     };
     let (code, text) = check(Needs { uid: 0, ..needs() }, capacity());
-    assert_eq!((code, text.as_str()), (ExitCode::NotAllowed, "it takes no processes of uid 0"));
+    assert_eq!((code, text.as_str()), (ExitCode::NotAllowed, "the node accepts no processes of uid 0"));
     let (code, text) = check(Needs { cpu: cpu(&["amx_tile"], 0, 0), ..needs() }, capacity());
-    assert_eq!((code, text.as_str()), (ExitCode::Refused, "its processor lacks amx_tile"));
+    assert_eq!((code, text.as_str()), (ExitCode::Refused, "the node's CPU lacks amx_tile"));
     let (code, text) = check(Needs { cpu: cpu(&[], 0, 0x2_0000), ..needs() }, capacity());
     assert!(code == ExitCode::Refused && text.contains("AMX"), "{text}");
     let (code, text) = check(Needs { memory_bytes: (100 << 20) + 1, ..needs() }, capacity());
-    assert_eq!((code, text.as_str()), (ExitCode::Refused, "it has 164 MiB free, the program needs 165 MiB"));
+    assert_eq!((code, text.as_str()), (ExitCode::Refused, "the node has 164 MiB free, the program needs 165 MiB"));
     let (code, _) = check(Needs { threads: 4097, ..needs() }, capacity());
     assert_eq!(code, ExitCode::Refused);
     let (code, _) = check(needs(), Capacity { families: FAMILIES_MAX, ..capacity() });
     assert_eq!(code, ExitCode::Refused);
 }
 
-/// Whatever two features a program may use, and whatever two a node lacks.
+/// Covers every pair of features that a program may use, with the node lacking none, one or both of them.
 #[test]
 fn fault_f41_every_pair_of_flags() {
     let all = machine::proc::cpu();
@@ -59,7 +59,7 @@ fn fault_f41_every_pair_of_flags() {
     for used in pairs() {
         let cpu = CpuNeeds { flags: used.map(Clone::clone).to_vec(), ..all.clone() };
         let needs = Needs { cpu, ..needs() };
-        // Two that have nothing to do with it stand for all others.
+        // Two unrelated features represent all the others.
         let others: Vec<&String> = all.flags.iter().filter(|flag| !used.contains(flag)).take(2).collect();
         for lacked in [vec![], vec![used[0]], vec![used[1]], used.to_vec(), others.clone()] {
             let flags = used.into_iter().chain(others.iter().copied());
@@ -76,7 +76,7 @@ fn fault_f41_every_pair_of_flags() {
     }
 }
 
-/// Each component of the extended state, and each size of it.
+/// Covers every combination of XSAVE state components, and a range of XSAVE area sizes.
 #[test]
 fn fault_f41_every_pair_of_state_layouts() {
     let capacity =
@@ -89,17 +89,17 @@ fn fault_f41_every_pair_of_state_layouts() {
             components => assert_eq!(refusals, [Refusal::CpuState { components }]),
         }
     }
-    // Registers go to where the other processor has them.
+    // The size does not matter, because registers are converted to the other CPU's layout.
     for size in (512..1200).step_by(8) {
         assert_eq!(capacity(cpu(&[], size, 7)), []);
     }
 }
 
-/// What nodes of older versions ask for as well, since the kernel lists it.
+/// Nodes of older versions also require these kernel-only features, because `/proc/cpuinfo` lists them.
 #[test]
 fn what_only_kernels_use_keeps_no_program_away() {
     let flags = ["avx", "cr8_legacy", "hypervisor", "nx", "pti", "sse", "svm", "vmmcall"];
-    // With bounds registers, which no kernel has switched on for years.
+    // The state includes the MPX bounds registers, which kernels have not enabled for years.
     let needs = Needs { cpu: cpu(&flags, 2696, 0x1f), ..needs() };
     assert_eq!(check(&needs, &capacity()), []);
 }
@@ -112,7 +112,7 @@ fn a_way_to_do_without_is_named_where_there_is_one() {
     };
     assert!(fix(&["avx512f", "clzero", "sse4a"]).ends_with("--cpu-baseline x86-64-v3"));
     assert!(fix(&["avx2", "avx512f"]).ends_with("--cpu-baseline x86-64-v2"));
-    assert!(fix(&["avx2", "popcnt"]).ends_with("newer processor"));
+    assert!(fix(&["avx2", "popcnt"]).ends_with("newer CPU"));
 }
 
 #[test]

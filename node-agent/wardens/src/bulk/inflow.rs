@@ -1,4 +1,4 @@
-//! Memory that comes in: put in place in the order in which it was sent.
+//! Receives memory pages and writes them to their processes in the order in which they were sent.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -24,14 +24,14 @@ use super::transfers::Transfers;
 use super::{Order, PAGES_PER_BATCH, Progress, is_batch};
 use crate::memory::{Memory, Placed};
 
-/// Everything that has come so far.
+/// The receiving side of the pages thread, with the state of all incoming transfers.
 pub(super) struct Inflow {
     orders: mpsc::UnboundedSender<Order>,
     progress: Arc<Progress>,
     pub(super) tracer: Tracer,
     state: RefCell<Transfers>,
     news: Notify,
-    /// The last connection that each peer has dialled.
+    /// The latest incoming connection from each peer.
     visitors: RefCell<HashMap<KeyHash, Connection>>,
 }
 
@@ -55,7 +55,7 @@ impl Inflow {
         *self.state.borrow_mut() = Transfers::starting_at(transfer);
     }
 
-    /// The connection that this peer has dialled: it was accepted, or will be in a moment.
+    /// Returns the incoming connection from this peer, waiting briefly if it has not been accepted yet.
     pub(super) async fn visitor(&self, key: KeyHash) -> Result<Connection, String> {
         let dialled = async {
             loop {
@@ -67,10 +67,10 @@ impl Inflow {
                 waiting.await;
             }
         };
-        timeout(VISITOR_MAX, dialled).await.map_err(|_| "home has not dialled for the memory".to_owned())
+        timeout(VISITOR_MAX, dialled).await.map_err(|_| "the home node did not open the connection for the memory transfer".to_owned())
     }
 
-    /// Waits until a transfer is whole; what it has brought.
+    /// Waits until a transfer is complete, and returns its digest.
     pub(super) async fn received(&self, transfer: u64) -> Result<digest::Transfer, String> {
         loop {
             let waiting = self.news.notified();
@@ -81,7 +81,7 @@ impl Inflow {
                     return Err(failure);
                 }
                 if transfer < state.first {
-                    return Err("the transfer was given up".to_owned());
+                    return Err("the memory transfer was cancelled".to_owned());
                 }
                 if state.complete.contains(&transfer) {
                     let sum = state.sums.get(&transfer).copied().unwrap_or_default();
@@ -100,7 +100,7 @@ impl Inflow {
             return Ok(());
         }
         if self.state.borrow().open() > OPEN_MAX {
-            return Err(format!("more than {OPEN_MAX} transfers are open"));
+            return Err(format!("more than {OPEN_MAX} memory transfers are open"));
         }
         match frame {
             Memory::Layout { .. } | Memory::Batch { .. } if self.has_failed(transfer) => {}
@@ -108,14 +108,14 @@ impl Inflow {
                 self.sum(transfer, |sum| sum.mappings(pid, &plan)).map_err(|error| error.to_string())?;
                 let (done, answer) = oneshot::channel();
                 let ordered = self.orders.send(Order { transfer, pid, plan, done });
-                ordered.map_err(|_| "the warden ends".to_owned())?;
-                match answer.await.unwrap_or_else(|_| Err("the warden gave the process up".to_owned())) {
+                ordered.map_err(|_| "the warden is shutting down".to_owned())?;
+                match answer.await.unwrap_or_else(|_| Err("the warden dropped the request to set up the mappings".to_owned())) {
                     Ok(target) => drop(self.state.borrow_mut().targets.insert(pid, target.map(Arc::new))),
-                    Err(reason) => self.fail(transfer, format!("the mappings of process {pid}: {reason}")),
+                    Err(reason) => self.fail(transfer, format!("cannot set up the memory mappings of process {pid}: {reason}")),
                 }
             }
             Memory::Batch { runs, .. } if !is_batch(&runs) => {
-                self.fail(transfer, format!("a batch of more than {PAGES_PER_BATCH} pages"));
+                self.fail(transfer, format!("received a batch of more than {PAGES_PER_BATCH} memory pages"));
             }
             Memory::Batch { pid, runs, unpacked_bytes, digest, again, .. } => {
                 if !again {
@@ -128,7 +128,7 @@ impl Inflow {
                 };
                 self.progress.add(data.len());
                 if let Err(error) = self.place(pid, runs, data).await {
-                    self.fail(transfer, format!("putting pages of process {pid} in place: {error}"));
+                    self.fail(transfer, format!("cannot write memory pages of process {pid}: {error}"));
                 }
             }
             Memory::Part { .. } => self.fail(transfer, "a part inside a part".to_owned()),
@@ -154,7 +154,7 @@ impl Inflow {
 
     async fn place(&self, pid: u32, runs: Vec<Run>, data: Bytes) -> io::Result<()> {
         let target = self.state.borrow().targets.get(&pid).cloned();
-        let Some(target) = target.ok_or_else(|| io::Error::other("no mappings yet"))? else { return Ok(()) };
+        let Some(target) = target.ok_or_else(|| io::Error::other("pages arrived before the process's memory layout"))? else { return Ok(()) };
         if place(pid, &target, &runs, &data).is_ok() {
             return Ok(());
         }
@@ -168,31 +168,31 @@ impl Inflow {
         let is_too_much = damaged.len() > DAMAGED_MAX;
         drop(state);
         if is_too_much {
-            self.fail(transfer, format!("more than {DAMAGED_MAX} batches of memory have arrived damaged"));
+            self.fail(transfer, format!("more than {DAMAGED_MAX} batches of memory pages arrived corrupted"));
         }
     }
 
-    /// Tells the sender how it stands.
+    /// Acknowledges a mark, reporting any corrupted batches or the transfer's failure.
     async fn answer(&self, transfer: u64, number: u64, answers: &mut FrameSender) -> Result<(), String> {
         let damaged = self.state.borrow_mut().damaged.remove(&transfer).unwrap_or_default();
         let times = self.times_damaged(transfer, damaged.len());
         if times >= DAMAGED_TIMES_MAX {
-            self.fail(transfer, format!("memory has arrived damaged {times} times in a row"));
+            self.fail(transfer, format!("memory pages arrived corrupted {times} times in a row"));
         }
         let failure = self.state.borrow().failures.get(&transfer).map(|reason| reason.as_str().into());
         let damaged = if failure.is_some() { Vec::new() } else { damaged };
         answers.send(&Placed { number, failure, damaged }, &[]).await.map_err(|error| error.to_string())
     }
 
-    /// Counts the answers in a row that name damaged batches. One that is named in one answer and damaged in the next
-    /// was damaged each time that it was sent.
+    /// Counts the consecutive acknowledgements that report corrupted batches. A batch that stays in consecutive reports
+    /// was corrupted every time it was sent.
     fn times_damaged(&self, transfer: u64, batches: usize) -> u32 {
         let mut state = self.state.borrow_mut();
         if batches == 0 {
             state.repairs.remove(&transfer);
             return 0;
         }
-        tracing::warn!(transfer, batches, "memory has arrived damaged");
+        tracing::warn!(transfer, batches, "memory pages arrived corrupted");
         let times = state.repairs.entry(transfer).or_default();
         *times += 1;
         *times
@@ -201,7 +201,7 @@ impl Inflow {
     pub(super) fn fail(&self, transfer: u64, reason: String) {
         if let Entry::Vacant(first) = self.state.borrow_mut().failures.entry(transfer) {
             // The sender gets the reason. It either fails the move with it, or sends everything again after the freeze.
-            tracing::info!(transfer, %reason, "memory cannot be taken in");
+            tracing::info!(transfer, %reason, "receiving the memory transfer failed");
             first.insert(reason);
         }
         let mut state = self.state.borrow_mut();
@@ -214,7 +214,7 @@ impl Inflow {
     }
 }
 
-/// Serves every connection that is dialled to bring memory, or to take it.
+/// Accepts and serves all incoming connections, which peers open to send or fetch memory.
 pub(super) async fn accept(endpoint: Rc<WardenEndpoint>, inflow: Rc<Inflow>) {
     while let Some(connection) = endpoint.accept().await {
         if let Peer::Warden(key) = *connection.peer() {
@@ -225,9 +225,9 @@ pub(super) async fn accept(endpoint: Rc<WardenEndpoint>, inflow: Rc<Inflow>) {
     }
 }
 
-/// Takes in what comes over one connection, whoever has dialled it.
+/// Receives memory over one connection, regardless of which side opened it.
 pub(super) async fn serve(connection: Connection, inflow: Rc<Inflow>) {
-    // Each may have a frame of pages here; the others wait at their sender.
+    // Limit the concurrent streams, since each may buffer a frame of pages. The others wait at the sender.
     let places = Arc::new(Semaphore::new(STREAMS_MAX));
     while let Ok(place) = Arc::clone(&places).acquire_owned().await
         && let Some((channel, answers, frames)) = connection.accept().await
@@ -245,27 +245,29 @@ pub(super) async fn serve(connection: Connection, inflow: Rc<Inflow>) {
 async fn read(inflow: Rc<Inflow>, mut frames: FrameReceiver, mut answers: FrameSender) {
     while let Ok(Some((frame, tail))) = frames.recv::<Memory>().await {
         if let Err(reason) = inflow.take(frame, &tail, &mut answers).await {
-            return tracing::debug!(%reason, "a stream of pages has ended");
+            return tracing::debug!(%reason, "memory page stream ended");
         }
     }
 }
 
-/// A sender has one, and another one where it has begun anew.
+/// Maximum number of concurrent page streams per connection. A sender uses one, plus another after a restart.
 const STREAMS_MAX: usize = 8;
 
-/// For a connection that home has dialled already.
+/// How long to wait for a connection that home has already started to open.
 const VISITOR_MAX: Duration = Duration::from_secs(2);
 
-/// How often a batch may arrive damaged: then something is broken, and the program is better off where it is.
+/// A transfer fails once a batch has arrived corrupted this many times. Something is broken then, and the program
+/// should stay where it is.
 const DAMAGED_TIMES_MAX: u32 = 3;
 
-/// Damaged batches between two marks; an answer that names them all stays far below what a frame holds.
+/// Maximum number of corrupted batches between two marks. An acknowledgement that lists them all stays far below the
+/// frame size limit.
 const DAMAGED_MAX: usize = 4096;
 
-/// Transfers that are known to have failed, of which more may come.
+/// Maximum number of failed transfers to remember, since more of their frames may still arrive.
 const FAILURES_MAX: usize = 256;
 
-/// A sender has one transfer under way, and one more now and then for a new program.
+/// Maximum number of open transfers. A sender normally has one, and occasionally another for an `execve`.
 const OPEN_MAX: usize = 1024;
 
 #[cfg(test)]

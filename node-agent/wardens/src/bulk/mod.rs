@@ -1,7 +1,7 @@
-//! The pages thread: a connection of its own for memory, so that calls never wait behind it.
+//! The pages thread, which transfers memory over its own connection so that system calls never queue behind it.
 //!
-//! It reads and writes the memory of processes through `/proc/PID/mem`, which needs no tracing. What does need it,
-//! giving a process its mappings and overriding page protection, it asks of the warden's main thread.
+//! It reads and writes process memory through `/proc/PID/mem`, which needs no ptrace. Operations that do need ptrace
+//! (creating mappings and overriding page protection) are delegated to the warden's main thread.
 
 mod frames;
 mod inflow;
@@ -43,37 +43,37 @@ pub(super) use source::{Rest, Sent, Source};
 use super::common::{follow_address, for_calls};
 use super::memory::Plan;
 
-/// Whose place the memory takes.
+/// The kind of process that receives the memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receiver {
-    /// An empty process at a guest: any memory can go there at any time.
+    /// A stub process at a guest, where any page can be written at any time.
     Vessel,
-    /// A deputy at home, which is at work until the body stands still.
+    /// A deputy at home, which keeps executing calls until the body is frozen.
     Deputy,
 }
 
-/// The mappings that a process must have before more of its pages can be put in place. Only the main thread may
-/// change them.
+/// A request to set up the mappings that a process needs before more of its pages can be written. Only the main thread
+/// may change mappings.
 #[derive(Debug)]
 pub(super) struct Order {
-    /// What brings them.
+    /// ID of the transfer.
     pub transfer: u64,
-    /// The process at home.
+    /// PID of the process at home.
     pub pid: u32,
-    /// Its mappings.
+    /// The mappings to set up.
     pub plan: Plan,
-    /// Where its pages go, or why they cannot; nowhere if the process has ended meanwhile.
+    /// Receives the target for the pages, or an error. The target is `None` if the process has exited.
     pub done: oneshot::Sender<Result<Option<Target>, String>>,
 }
 
-/// Where the pages of one process go.
+/// The destination for the pages of one process.
 #[derive(Debug)]
 pub(super) struct Target {
     /// `/proc/PID/mem`.
     pub memory: File,
-    /// Its userfaultfd, at a guest.
+    /// The process's userfaultfd, at a guest.
     pub uffd: Option<OwnedFd>,
-    /// The pages are staged there for now.
+    /// Staging mappings that hold the pages temporarily, if any.
     pub staged: Option<Vec<Piece>>,
 }
 
@@ -97,10 +97,11 @@ pub(super) struct Bulk {
 }
 
 impl Bulk {
-    /// Starts the thread and binds its socket. What comes out of the second value must be done by the main thread.
+    /// Starts the thread and binds its socket. The main thread must serve the mapping requests from the returned
+    /// receiver.
     ///
     /// # Errors
-    /// When no port is free.
+    /// Fails if no UDP port is free.
     pub(super) fn start(
         key: Arc<WardenKey>,
         ip: IpAddr,
@@ -116,7 +117,8 @@ impl Bulk {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let Ok(runtime) = runtime else { return };
             LocalSet::new().block_on(&runtime, async move {
-                // The family may start new programs for as long as it lives, whose memory then goes this way.
+                // The family may call `execve` at any time in its life, and the new program's memory also uses this
+                // endpoint.
                 let options = Options { profile: Profile::Bulk, ..for_calls(lease) };
                 match WardenEndpoint::bind_with(&key, ip, ports, options) {
                     Ok(endpoint) => {
@@ -129,22 +131,22 @@ impl Bulk {
                 }
             });
         })?;
-        let addr = addr.recv().map_err(|_| io::Error::other("the pages thread did not start"))??;
+        let addr = addr.recv().map_err(|_| io::Error::other("the memory transfer thread did not start"))??;
         Ok((Bulk { commands, addr }, orders))
     }
 
-    /// Where pages are received.
+    /// Returns the address at which pages are received.
     #[must_use]
     pub(super) fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Goes on from another address if this node has one now.
+    /// Rebinds the socket if this node's address has changed.
     pub(super) fn follow_address(&self) {
         self.tell(Command::FollowAddress);
     }
 
-    /// Connects to where pages will be sent.
+    /// Connects to the receiver of the pages.
     pub(super) fn dial(&self, to: SocketAddr, key: KeyHash) -> oneshot::Receiver<Result<(), String>> {
         self.ask(|done| Command::Dial { to, key, done })
     }
@@ -154,7 +156,7 @@ impl Bulk {
         self.tell(Command::Job(Job::AllowParts));
     }
 
-    /// Sends rounds of pages while the processes run, as long as that makes the rest smaller.
+    /// Sends pre-copy rounds while the processes run, for as long as the remaining dirty memory shrinks.
     pub(super) fn copy(
         &self,
         transfer: u64,
@@ -163,8 +165,8 @@ impl Bulk {
         self.ask(|done| Command::Job(Job::Rounds { transfer, sources, done }))
     }
 
-    /// Sends everything that the receiver lacks of processes that stand still, with their final mappings; what was sent now,
-    /// and what the whole transfer must come to.
+    /// Sends the final mappings and all remaining pages of frozen processes. Returns the statistics of this last step
+    /// and the digest of the whole transfer.
     pub(super) fn rest(
         &self,
         transfer: u64,
@@ -173,27 +175,27 @@ impl Bulk {
         self.ask(|done| Command::Job(Job::Rest { transfer, sources, done }))
     }
 
-    /// Watches nothing any more; the connection stays.
+    /// Stops tracking dirty pages but keeps the connection.
     pub(super) fn settle(&self) {
         self.tell(Command::Settle);
     }
 
-    /// Sends nothing any more.
+    /// Stops sending and drops the outgoing connection.
     pub(super) fn stop(&self) {
         self.tell(Command::Stop);
     }
 
-    /// Takes in nothing of a transfer before this one.
+    /// Ignores all transfers with an ID lower than this one.
     pub(super) fn expect(&self, transfer: u64) {
         self.tell(Command::Expect(transfer));
     }
 
-    /// Takes in nothing more of this transfer.
+    /// Ignores the rest of this transfer.
     pub(super) fn refuse(&self, transfer: u64) {
         self.tell(Command::Refuse(transfer));
     }
 
-    /// Completes when everything of a transfer is in place, with what it has come to.
+    /// Resolves to the transfer's digest once all its pages have been written.
     pub(super) fn received(&self, transfer: u64) -> oneshot::Receiver<Result<digest::Transfer, String>> {
         self.ask(|done| Command::Await { transfer, done })
     }
@@ -210,7 +212,7 @@ impl Bulk {
     }
 
     fn tell(&self, command: Command) {
-        // The thread ends only with its last handle.
+        // Sending cannot fail, because the thread runs until its last handle is dropped.
         let _ = self.commands.send(command);
     }
 }
@@ -231,17 +233,17 @@ async fn serve(
             Command::FollowAddress => {
                 follow_address(&endpoint);
             }
-            // Whatever the former receiver has not taken by now is not for it any more.
+            // Anything not yet delivered to the previous receiver is discarded.
             Command::Dial { to, key, done } => {
                 follow_address(&endpoint);
-                // It would take the priority of the next one with it.
+                // Drop the old sender first. Dropping it later would reset the priority boost of the new one.
                 drop(outflow.take());
                 let ends = (Rc::clone(&endpoint), Rc::clone(&inflow));
                 outflow = Some(Outflow::start(ends, (to, key), Arc::clone(&progress), done));
             }
             Command::Job(job) => match &outflow {
                 Some(outflow) => outflow.take(job),
-                None => job.refuse("there is no connection for pages"),
+                None => job.refuse("there is no connection for the memory transfer"),
             },
             Command::Settle => {
                 if let Some(outflow) = &outflow {
@@ -250,7 +252,7 @@ async fn serve(
             }
             Command::Stop => outflow = None,
             Command::Expect(transfer) => inflow.expect(transfer),
-            Command::Refuse(transfer) => inflow.fail(transfer, "it is not wanted any more".to_owned()),
+            Command::Refuse(transfer) => inflow.fail(transfer, "the memory transfer is no longer needed".to_owned()),
             Command::Await { transfer, done } => {
                 let inflow = Rc::clone(&inflow);
                 tokio::task::spawn_local(async move {
@@ -261,13 +263,14 @@ async fn serve(
     }
 }
 
-/// The address that home names for memory to come over a connection that it has dialled itself.
+/// Placeholder address by which home requests that memory be sent over the connection that home itself opened.
 pub(super) const DIALLED_BY_HOME: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-/// Whether a peer may mean these pages by one batch.
+/// Returns whether these runs are within the size limit of one batch.
 fn is_batch(runs: &[Run]) -> bool {
     runs.iter().map(|run| u64::from(run.pages)).sum::<u64>() <= u64::from(PAGES_PER_BATCH)
 }
 
-/// 64 KiB: packed and encrypted while it is in the processor's cache, and put in place while the next ones arrive.
+/// Pages per batch (64 KiB): small enough to compress and encrypt within the CPU cache, and to write while the next
+/// batches arrive.
 const PAGES_PER_BATCH: u32 = 16;

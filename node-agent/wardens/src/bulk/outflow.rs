@@ -1,4 +1,4 @@
-//! Memory that goes out: what is asked for is done in order, until the receiver is another one.
+//! Sends memory to one receiver. Jobs run in order until the receiver is replaced.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -18,7 +18,7 @@ use crate::common::describe;
 
 type Answer<T> = oneshot::Sender<Result<T, String>>;
 
-/// Something to be sent, in the order of asking.
+/// A send operation. Jobs run in the order in which they were submitted.
 pub(super) enum Job {
     Rounds { transfer: u64, sources: Vec<Source>, done: Answer<Sent> },
     Rest { transfer: u64, sources: Vec<(Source, Layout)>, done: Answer<Rest> },
@@ -37,7 +37,8 @@ impl Job {
     }
 }
 
-/// Memory on its way to one receiver. Dropping it stops that, also when the receiver takes no more.
+/// The task that sends memory to one receiver. Dropping it aborts the transfer, even if the receiver has stopped
+/// reading.
 pub(super) struct Outflow {
     jobs: mpsc::UnboundedSender<Job>,
     task: tokio::task::JoinHandle<()>,
@@ -63,7 +64,7 @@ impl Outflow {
                 Err(reason) => return drop(dialled.send(Err(reason))),
             };
             let _ = dialled.send(Ok(()));
-            // Memory may come back over it.
+            // The peer may also send memory back over this connection.
             let mut back = JoinSet::new();
             back.spawn_local(serve(recipient.connection.clone(), inflow));
             while let Some(job) = inbox.recv().await {
@@ -74,11 +75,11 @@ impl Outflow {
                     Job::Rest { transfer, sources, done } => {
                         let sent = recipient.rest(transfer, sources).await;
                         let is_sent = sent.is_ok();
-                        // Whoever goes on with the family need not wait for the answer: the receiver does not before
-                        // everything is whole.
+                        // The caller need not wait for the acknowledgement, because the receiver does not start the
+                        // family until the memory is complete.
                         let _ = done.send(sent);
                         if is_sent && let Err(reason) = recipient.repair(transfer, true).await {
-                            tracing::warn!(%reason, "the rest of the memory has not come");
+                            tracing::warn!(%reason, "the final memory pages were not delivered");
                         }
                     }
                     Job::Settle => recipient.settle(),
@@ -91,7 +92,7 @@ impl Outflow {
 
     pub(super) fn take(&self, job: Job) {
         if let Err(refused) = self.jobs.send(job) {
-            refused.0.refuse("the connection for pages is gone");
+            refused.0.refuse("the connection for the memory transfer is closed");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Where pages go that have come: into a process, or aside for now.
+//! Writes received pages into a process, either at their final address or in a staging mapping.
 
 use std::io;
 
@@ -10,22 +10,23 @@ use migration::travel::pages::{self, Run};
 
 use super::{PAGES_PER_BATCH, Target};
 
-/// Puts pages in place.
+/// Writes pages into the target process.
 ///
 /// # Errors
-/// When the process has no mapping there.
+/// Fails if the process has no mapping at their address.
 pub(super) fn place(pid: u32, target: &Target, runs: &[Run], data: &[u8]) -> io::Result<()> {
     match &target.staged {
         None if target.uffd.is_none() => truncated::write_remaining(pid, &target.memory, runs, data),
         None => pages::write(&target.memory, target.uffd.as_ref(), runs, data),
         Some(pieces) => {
-            let runs = staged(runs, pieces).ok_or_else(|| io::Error::other("no room is staged for them"))?;
+            let runs = staged(runs, pieces).ok_or_else(|| io::Error::other("no staging mapping covers the pages"))?;
             pages::write(&target.memory, None, &runs, data)
         }
     }
 }
 
-/// Where runs of pages go while they are staged; `None` when some page has no place. The pieces are sorted.
+/// Translates page runs to their addresses in the staging mappings. Returns `None` if a page is not covered. `pieces`
+/// must be sorted.
 pub(super) fn staged(runs: &[Run], pieces: &[Piece]) -> Option<Vec<Run>> {
     let mut placed = Vec::with_capacity(runs.len());
     for run in runs {
@@ -42,10 +43,10 @@ pub(super) fn staged(runs: &[Run], pieces: &[Piece]) -> Option<Vec<Run>> {
     Some(placed)
 }
 
-/// The pages of a frame's tail.
+/// Returns the pages in a frame's tail, decompressing them if necessary.
 ///
 /// # Errors
-/// When it does not hold what it says.
+/// Fails if the tail does not decompress to the declared size.
 pub(super) fn unpacked(tail: &Bytes, unpacked_bytes: u32) -> io::Result<Bytes> {
     if unpacked_bytes == 0 {
         return Ok(tail.clone());

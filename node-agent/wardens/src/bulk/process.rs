@@ -1,4 +1,4 @@
-//! A process whose memory is sent, and what its receiver knows of it.
+//! A process whose memory is being sent, and the record of what its receiver already has.
 
 use std::fs::File;
 use std::io;
@@ -12,30 +12,30 @@ use super::Source;
 use super::protected::Tracer;
 use crate::rights::may_see;
 
-/// Memory of which a receiver gets a copy.
+/// A source of pages that are copied to a receiver.
 pub(super) trait Original {
-    /// Reads pages, one behind the other.
+    /// Reads the given pages into one contiguous buffer.
     fn read(&self, runs: &[Run]) -> io::Result<Vec<u8>>;
 
-    /// Whether what was just read while programs run may be sent.
+    /// Returns whether the user may still see this memory, so that pages just read from a running program may be sent.
     fn is_seen(&self) -> bool {
         true
     }
 
-    /// These pages have been read since the last look, with this content, and are on their way.
+    /// Records that these pages were read with this content after the last scan and are being sent.
     fn sent(&mut self, runs: &[Run], data: &[u8]);
 
-    /// They did not arrive as they were sent.
+    /// Records that these pages arrived corrupted.
     fn damaged(&mut self, runs: &[Run]);
 }
 
-/// A process as the receiver knows it.
+/// A process being sent, with the layout and pages that the receiver already has.
 pub(super) struct Process {
     pub(super) outer: u32,
     memory: File,
     pub(super) tracking: Tracking,
     pub(super) layout: Option<Layout>,
-    /// The user who may see what it has, if it runs at home.
+    /// UID that must be allowed to read the process's memory, if it runs at home.
     reader: Option<u32>,
 }
 
@@ -44,7 +44,7 @@ impl Process {
         let Source { pid, outer, changed, reports, written, left_out, reader, side: _ } = source;
         let open = |name: &str| {
             let path = format!("/proc/{outer}/{name}");
-            File::open(&path).map_err(|error| format!("process {pid} cannot be read ({path}): {error}"))
+            File::open(&path).map_err(|error| format!("cannot read the memory of process {pid} ({path}): {error}"))
         };
         let tracking = Tracking::new(open("pagemap")?, changed, reports, written, left_out);
         Ok(Process { outer, memory: open("mem")?, tracking, layout: None, reader })
@@ -56,7 +56,7 @@ impl Process {
         tracer.run(move || pages::read_forced(&memory, &runs)).await
     }
 
-    /// Its mappings, and what has changed there since the last look.
+    /// Returns the process's mappings and the pages that changed since the last scan.
     pub(super) fn look(&mut self, side: &layout::Side) -> io::Result<(Layout, Changes)> {
         let (layout, _) = layout::read(self.outer, side)?;
         if !self.is_seen() {
@@ -72,7 +72,7 @@ impl Original for Process {
         pages::read(self.outer, &self.memory, runs)
     }
 
-    /// It could be another program's by now.
+    /// The process may have executed a more privileged program in the meantime.
     fn is_seen(&self) -> bool {
         self.reader.is_none_or(|user| may_see(user, self.outer))
     }

@@ -1,8 +1,8 @@
-//! How far a transfer is, for those who wait for it.
+//! Progress counters of a memory transfer.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-/// Counted on the pages thread and read on the warden's main one.
+/// Transfer progress, updated by the pages thread and read by the warden's main thread.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     round: AtomicU32,
@@ -10,7 +10,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Another transfer begins.
+    /// Resets the counters for a new transfer.
     pub(crate) fn begin(&self) {
         self.round.store(0, Ordering::Relaxed);
         self.bytes.store(0, Ordering::Relaxed);
@@ -20,12 +20,12 @@ impl Progress {
         self.round.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// So many bytes of pages have gone, or have come.
+    /// Adds to the number of page bytes sent or received.
     pub(super) fn add(&self, bytes: usize) {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// The round, from 1, and the bytes so far.
+    /// Returns the current round (starting at 1) and the bytes transferred so far.
     pub(crate) fn get(&self) -> (u32, u64) {
         (self.round.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
     }

@@ -38,6 +38,6 @@ impl Tracer {
         let (done, result) = oneshot::channel();
         // A failure to send drops `done`, which is reported below.
         let _ = self.0.send(Box::new(move || drop(done.send(access()))));
-        result.await.map_err(|_| io::Error::other("the warden is ending"))?
+        result.await.map_err(|_| io::Error::other("the warden is shutting down"))?
     }
 }

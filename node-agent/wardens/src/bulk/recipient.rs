@@ -1,4 +1,4 @@
-//! The connection over which memory goes to one receiver: rounds while the program runs, the rest once it stands still.
+//! Sends memory to one receiver: pre-copy rounds while the program runs, then the remainder once it is frozen.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,14 +22,14 @@ use super::{PAGES_PER_BATCH, Progress, Rest, Sent, Source};
 use crate::memory::{Memory, Plan};
 use crate::{fail, parts};
 
-/// The connection to one receiver, and what that has.
+/// The connection to one receiver, and the record of what it already has.
 pub(super) struct Recipient {
     pub(super) connection: Connection,
     frames: Frames,
     progress: Arc<Progress>,
     tracer: Tracer,
     transfer: u64,
-    /// Of that transfer, so far.
+    /// Running digest of the current transfer.
     sum: digest::Transfer,
     processes: HashMap<u32, Process>,
     shared: SharedMemory,
@@ -38,12 +38,12 @@ pub(super) struct Recipient {
     pub(super) takes_parts: bool,
 }
 
-/// How pages come to be sent.
+/// The circumstances under which pages are sent.
 #[derive(Clone, Copy, Debug)]
 struct Sending {
-    /// Its process stands still; otherwise it may change them, or give them up.
+    /// Whether the process is frozen. A running process may modify or unmap the pages.
     still: bool,
-    /// They have arrived damaged before.
+    /// Whether the pages are being resent after arriving corrupted.
     again: bool,
 }
 
@@ -68,7 +68,7 @@ impl Recipient {
         })
     }
 
-    /// Nothing of the processes is watched any more.
+    /// Stops tracking changes to the processes and their shared memory.
     pub(super) fn settle(&mut self) {
         self.processes.clear();
         self.shared.clear();
@@ -81,14 +81,14 @@ impl Recipient {
         }
     }
 
-    /// Sends memory while the processes run, as long as that makes the rest smaller.
+    /// Sends pre-copy rounds while the processes run, for as long as the remaining dirty memory shrinks.
     pub(super) async fn rounds(&mut self, transfer: u64, sources: Vec<Source>) -> Result<Sent, String> {
         self.begin(transfer);
         self.frames.has_time = true;
         let sides: Vec<_> = sources.iter().map(|source| (source.pid, source.side.clone())).collect();
         for source in sources {
             let pid = source.pid;
-            // One that has just ended needs no copy.
+            // Skip a process that has just exited.
             if let Ok(process) = Process::new(source) {
                 self.processes.insert(pid, process);
             }
@@ -98,9 +98,11 @@ impl Recipient {
             let mut seen = Vec::new();
             for (pid, side) in &sides {
                 let Some(process) = self.processes.get_mut(pid) else { continue };
-                // It may end while its memory is looked at; what is left of it is known when the others stand still.
+                // The process may exit during the scan. The final pass, with the family frozen, determines which
+                // processes remain.
                 let Ok((layout, changes)) = process.look(side) else { continue };
-                // What it has unmapped since cannot be opened, and could not be mapped by the receiver.
+                // Shared memory that the process has since unmapped cannot be opened, and the receiver could not map
+                // it, so skip this layout.
                 if self.shared.find((process.outer, side), &layout).is_ok() {
                     seen.push((*pid, layout, changes));
                 }
@@ -124,14 +126,14 @@ impl Recipient {
             sent += self.in_place(transfer).await?;
             precopy.step(Event::Placed(bytes, started.elapsed()));
         }
-        // Whatever was announced is there before anything is stopped for it.
+        // Make sure that everything announced has been applied before the family is frozen.
         sent += self.in_place(transfer).await?;
         (sent.rounds, sent.dirty_rate) = (precopy.rounds(), precopy.dirty_rate());
         sent.rest_ms = u64::try_from(precopy.rest().as_millis()).unwrap_or(u64::MAX);
         Ok(sent)
     }
 
-    /// Sends what the receiver lacks of processes that stand still.
+    /// Sends the remaining memory of frozen processes.
     pub(super) async fn rest(
         &mut self,
         transfer: u64,
@@ -142,7 +144,7 @@ impl Recipient {
         let mut sent = Sent::default();
         for (source, layout) in &sources {
             let found = self.shared.find((source.outer, &source.side), layout);
-            found.map_err(|error| format!("opening the shared memory of process {}: {error}", source.pid))?;
+            found.map_err(|error| format!("cannot open the shared memory of process {}: {error}", source.pid))?;
         }
         for (memory, changes) in self.look_at_shared(transfer, true).await? {
             sent +=
@@ -150,14 +152,15 @@ impl Recipient {
         }
         for (source, mut layout) in sources {
             let pid = source.pid;
-            // A process may have got a new body meanwhile, for a new program.
+            // The process may have a new body by now, after an `execve`.
             if self.processes.get(&pid).is_none_or(|known| known.outer != source.outer) {
                 self.processes.insert(pid, Process::new(source)?);
             }
             let Some(process) = self.processes.get_mut(&pid) else { continue };
             let looked = process.tracking.look(&layout, Phase::Still);
-            let mut changes = looked.map_err(|errno| format!("looking at process {pid}: {errno}"))?;
-            // A hole costs the receiver a call, a page of zeros a little room.
+            let mut changes = looked.map_err(|errno| format!("cannot scan the memory of process {pid} for changed pages: {errno}"))?;
+            // Each hole costs the receiver a system call, while a zero page costs only a little space, so send excess
+            // holes as pages.
             changes.send.extend(changes.gone.split_off(changes.gone.len().min(GONE_MAX)));
             let mut gone = std::mem::take(&mut changes.gone);
             changes.guards.truncate(GUARDS_MAX);
@@ -170,7 +173,7 @@ impl Recipient {
         Ok((sent, self.sum))
     }
 
-    /// What one transfer has brought is of no use to the next.
+    /// Resets the state when a new transfer starts, because nothing carries over from the previous one.
     fn begin(&mut self, transfer: u64) {
         if self.transfer != transfer {
             self.transfer = transfer;
@@ -179,13 +182,13 @@ impl Recipient {
         }
     }
 
-    /// What has changed in shared memory, which the receiver needs before it can be mapped.
+    /// Scans shared memory for changes and announces its layout, which the receiver needs before it can map it.
     async fn look_at_shared(&mut self, transfer: u64, still: bool) -> Result<Vec<(u32, Changes)>, String> {
         let mut found = Vec::new();
         for number in self.shared.numbers() {
             let Some(memory) = self.shared.get(number) else { continue };
             let (plan, changes) =
-                memory.look(still).map_err(|error| format!("reading shared memory: {error}"))?;
+                memory.look(still).map_err(|error| format!("cannot read shared memory: {error}"))?;
             if let Some(plan) = plan {
                 self.tell(transfer, number, plan).await?;
             }
@@ -194,7 +197,7 @@ impl Recipient {
         Ok(found)
     }
 
-    /// Tells the receiver of mappings that it does not know yet.
+    /// Sends a process's mappings, unless the receiver already has the same ones.
     async fn announce(
         &mut self,
         transfer: u64,
@@ -247,9 +250,9 @@ impl Recipient {
             let Some(original) = self.original(pid) else { return Ok(sent) };
             let data = match read {
                 Ok(data) => data,
-                // The program has unmapped some of it since: the next look tells.
+                // The program has unmapped some of these pages. The next scan will detect that.
                 Err(_) if !still => continue,
-                Err(error) => return Err(format!("reading pages of process {pid}: {error}")),
+                Err(error) => return Err(format!("cannot read memory pages of process {pid}: {error}")),
             };
             if !still && !original.is_seen() {
                 continue;
@@ -270,14 +273,14 @@ impl Recipient {
         Ok(sent)
     }
 
-    /// Waits until the receiver has everything sent so far in place.
+    /// Waits until the receiver has written everything sent so far.
     async fn in_place(&mut self, transfer: u64) -> Result<Sent, String> {
         self.frames.mark(transfer, false).await?;
         self.repair(transfer, false).await
     }
 
-    /// Sends again what has arrived damaged before the last mark, until nothing has. The receiver says when that is of
-    /// no use any more.
+    /// Resends the batches that arrived corrupted before the last mark, until none remain. The receiver decides when to
+    /// give up.
     pub(super) async fn repair(&mut self, transfer: u64, still: bool) -> Result<Sent, String> {
         let mut sent = Sent::default();
         loop {
@@ -302,16 +305,16 @@ fn holes_max(layout: &Layout) -> usize {
     if layout.vmas.iter().any(|vma| vma.advice.locked) {
         return 0;
     }
-    // Upper bounds of what a decoder counts for a mapping and for a run.
+    // Upper bounds on the decoded size of one mapping and of one run.
     let (vma_bytes, run_bytes) = (48, 12);
     let taken =
         (layout.vmas.len() + layout.special.len()) * vma_bytes + (layout.guards.len() + GONE_MAX) * run_bytes;
     ((MESSAGE_BYTES_MAX - 4096).saturating_sub(taken) / run_bytes).min(ITEMS_MAX - GONE_MAX)
 }
 
-/// Holes in a program's memory that are worth a call of the receiver each.
+/// Maximum number of memory holes to announce, since each costs the receiver a system call.
 const GONE_MAX: usize = 128;
 
-/// Runs of pages that fault: each costs the receiver a call, and a program has some for each thread. Any more are empty
-/// pages at the next node.
+/// Maximum number of guard page runs to announce. Each costs the receiver a system call, and a program has a few per
+/// thread. Any beyond the limit become zero pages at the destination.
 const GUARDS_MAX: usize = 8192;

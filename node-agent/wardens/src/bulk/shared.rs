@@ -1,7 +1,8 @@
-//! Shared memory on its way out: read and sent once, however many processes have it.
+//! Sends shared memory. Each object is read and sent once, however many processes map it.
 //!
-//! Writes come by the page tables of several processes, of calls and of whoever has it open as a file. So what was sent is
-//! remembered by its content, and read again: 4 KiB in about a microsecond.
+//! Writes can come through the page tables of several processes, through system calls, or through an open file, so
+//! dirty tracking is not possible. Changes are instead detected by rereading the pages and comparing digests, at about
+//! a microsecond per 4 KiB.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,27 +20,27 @@ use rangemap::RangeSet;
 use super::process::Original;
 use crate::memory::{Plan, SHARED};
 
-/// What several processes of one transfer have, in the order in which it was found.
+/// The shared memory objects of one transfer, in order of discovery.
 #[derive(Default)]
 pub(super) struct SharedMemory(Vec<Shared>);
 
-/// One memory as the receiver knows it.
+/// One shared memory object, with the record of what the receiver already has.
 pub(super) struct Shared {
     number: u64,
-    /// Its content is a part of this file.
+    /// The file that holds the object's content, in the byte range `range`.
     file: File,
     place: Range<u64>,
     sent: Digests,
-    /// What was announced of it.
+    /// The layout that was last announced for the object.
     layout: Option<Layout>,
 }
 
 impl SharedMemory {
-    /// Finds what a process has mapped at home. A guest has the only copy also of what nobody has mapped at the moment,
-    /// so all that it has goes.
+    /// Adds the shared memory objects that a process maps at home. At a guest it adds all objects, because the guest
+    /// holds the only copy even of those that are currently unmapped.
     ///
     /// # Errors
-    /// When some cannot be opened.
+    /// Fails if an object cannot be opened.
     pub(super) fn find(&mut self, (outer, side): (u32, &Side), layout: &Layout) -> io::Result<()> {
         if let Side::Guest { shared, .. } = side {
             for number in shared.numbers() {
@@ -69,12 +70,12 @@ impl SharedMemory {
         self.0.push(Shared { number, file, place, sent: Digests::default(), layout: None });
     }
 
-    /// By the number that stands for it on the wire.
+    /// Returns the object with this wire ID.
     pub(super) fn get(&mut self, on_the_wire: u32) -> Option<&mut Shared> {
         self.0.get_mut(usize::try_from(on_the_wire.checked_sub(SHARED)?).ok()?)
     }
 
-    /// All such numbers.
+    /// Returns the wire IDs of all objects.
     pub(super) fn numbers(&self) -> impl Iterator<Item = u32> + use<> {
         (SHARED..).take(self.0.len())
     }
@@ -85,10 +86,10 @@ impl SharedMemory {
 }
 
 impl Shared {
-    /// What has changed since it was sent, and what the receiver must be told before, if that is news.
+    /// Returns the pages that changed since they were sent, and a layout update to send first if one is needed.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if the object's file cannot be read.
     pub(super) fn look(&mut self, still: bool) -> io::Result<(Option<Plan>, Changes)> {
         let Range { start: base, end } = self.place;
         let bytes = (end - base).next_multiple_of(PAGE);
@@ -123,7 +124,7 @@ impl Shared {
     }
 }
 
-/// The digest of each page that the receiver has, by its offset; 0 where it has none.
+/// The digest of each page that the receiver has, by offset, or 0 for a page that it lacks.
 #[derive(Default)]
 struct Digests(BTreeMap<u64, Box<[u64; BLOCK_PAGES]>>);
 
@@ -137,7 +138,7 @@ impl Digests {
         block[place_in_block(page)] = digest;
     }
 
-    /// Tells of each page of a range that it knew.
+    /// Clears the digests in `range`, and calls `on_cleared` for each page that had one.
     fn forget(&mut self, range: Range<u64>, mut tell: impl FnMut(u64)) {
         for (start, block) in self.0.range_mut(block_of(range.start)..range.end) {
             for (page, digest) in (*start..).step_by(PAGE_BYTES).zip(block.iter_mut()) {
@@ -181,14 +182,14 @@ impl Original for Shared {
     }
 }
 
-/// How shared memory is announced: as the only mapping of a process that begins at zero.
+/// Returns the layout that announces a shared memory object: a pseudo-process with a single mapping at address zero.
 fn layout(number: u64, bytes: u64) -> Layout {
     let backing = Backing::Shared { memory: number, offset: 0, writes: true };
     let vma = Vma { start: 0, end: bytes.max(PAGE), protection: 0, backing, advice: Advice::default() };
     Layout { vmas: vec![vma], ..Layout::default() }
 }
 
-/// Read at once: it stays in the processor's cache until it is digested.
+/// Size of one read, chosen so that the data stays in the CPU cache until it is hashed.
 const BLOCK_BYTES: usize = 256 << 10;
 const BLOCK: u64 = BLOCK_BYTES as u64;
 const BLOCK_PAGES: usize = BLOCK_BYTES / PAGE_BYTES;

@@ -1,4 +1,4 @@
-//! What is sent of a process, and how much it was.
+//! Describes a process whose memory is sent, and the statistics of a transfer.
 
 use std::sync::Arc;
 
@@ -12,45 +12,46 @@ use serde::{Deserialize, Serialize};
 /// A process whose memory is sent.
 #[derive(Debug)]
 pub(crate) struct Source {
-    /// Its pid at home.
+    /// PID of the process at home.
     pub pid: u32,
-    /// Its pid here.
+    /// PID of the process in this node's PID namespace.
     pub outer: u32,
-    /// How its mappings are read.
+    /// Whether the process is at home or at a guest, which determines how its mappings are read.
     pub side: Side,
-    /// What tells a changed page of a home mapping.
+    /// How to detect modified pages in a mapping that is backed by a file at home.
     pub changed: Changed,
-    /// Tracks its writes; without it nothing is sent before the process stands still.
+    /// Dirty page tracker. Without it, nothing is sent until the process is frozen.
     pub reports: Option<Arc<Reports>>,
-    /// Of its home mappings, at a guest.
+    /// At a guest, the pages written in mappings that are backed by files at home.
     pub written: SharedWritten,
-    /// Pages that hold homing's own code.
+    /// Pages that hold homing's own code and are not sent.
     pub left_out: Vec<u64>,
-    /// At home: the user who may see its memory. As long as it runs, it can start a program with more rights.
+    /// At home, the UID that must be allowed to read the memory. A running process can execute a more privileged
+    /// program at any time.
     pub reader: Option<u32>,
 }
 
-/// What was sent.
+/// Statistics of a memory transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Sent {
-    /// Bytes of pages.
+    /// Bytes of pages before compression.
     pub raw_bytes: u64,
     /// Bytes on the wire.
     pub wire_bytes: u64,
-    /// Rounds while the program ran.
+    /// Number of pre-copy rounds while the program ran.
     pub rounds: u32,
-    /// How long the rest takes behind the last of them, in milliseconds, if that can be told.
+    /// Estimated time in milliseconds to send the memory left after the last round, if it can be estimated.
     pub rest_ms: u64,
-    /// Bytes that the program changed in a second meanwhile.
+    /// Bytes per second that the program dirtied during the rounds.
     pub dirty_rate: u64,
 }
 
-/// What was sent of a program that stands still, and what its whole transfer must come to.
+/// Statistics of the final pass over a frozen program, and the expected digest of the whole transfer.
 pub(crate) type Rest = (Sent, digest::Transfer);
 
 impl std::ops::AddAssign for Sent {
     fn add_assign(&mut self, more: Sent) {
-        // The other side may tell anything.
+        // The values may come from a peer, so saturate instead of overflowing.
         self.raw_bytes = self.raw_bytes.saturating_add(more.raw_bytes);
         self.wire_bytes = self.wire_bytes.saturating_add(more.wire_bytes);
         self.rounds = self.rounds.saturating_add(more.rounds);

@@ -1,4 +1,4 @@
-//! What is remembered of transfers of memory that are under way, or have failed.
+//! State of incoming memory transfers that are in progress or have failed.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -12,18 +12,18 @@ use crate::parts::Assembly;
 
 #[derive(Default)]
 pub(super) struct Transfers {
-    /// What belongs to an earlier transfer is not wanted any more.
+    /// Lowest transfer ID that is still accepted.
     pub(super) first: u64,
-    /// Nowhere: of a process that has ended.
+    /// Destination of each process's pages, or `None` if the process has exited.
     pub(super) targets: HashMap<u32, Option<Arc<Target>>>,
-    /// What each transfer that is under way has brought.
+    /// Running digest of each transfer in progress.
     pub(super) sums: HashMap<u64, digest::Transfer>,
     pub(super) complete: HashSet<u64>,
-    /// Pages of a transfer that did not come to their digest, by process, since its last mark.
+    /// Per transfer, the batches (PID and pages) that failed their digest check since the last mark.
     pub(super) damaged: HashMap<u64, Vec<(u32, Vec<Run>)>>,
-    /// Answers in a row, by transfer, that had to name some.
+    /// Per transfer, the number of consecutive acknowledgements that reported corrupted batches.
     pub(super) repairs: HashMap<u64, u32>,
-    /// Why a transfer is of no use, in the words for whoever waits for it.
+    /// The error message of each failed transfer, for callers that wait for it.
     pub(super) failures: BTreeMap<u64, String>,
     /// The list of mappings that is arriving in parts, and its transfer.
     parts: (u64, Assembly),
@@ -47,7 +47,7 @@ impl Transfers {
         self.parts.1.add(&part)
     }
 
-    /// It is over. That it has failed is remembered: more of it may come.
+    /// Drops the state of a finished transfer. A failure stays recorded, because more of its frames may arrive.
     pub(super) fn forget(&mut self, transfer: u64) {
         self.sums.remove(&transfer);
         self.complete.remove(&transfer);
@@ -55,7 +55,8 @@ impl Transfers {
         self.repairs.remove(&transfer);
     }
 
-    /// What is remembered of transfers, whose numbers the sender chooses.
+    /// Returns the number of entries kept for open transfers. It must be limited, because the sender chooses the
+    /// transfer IDs.
     pub(super) fn open(&self) -> usize {
         self.sums.len() + self.complete.len() + self.damaged.len() + self.repairs.len()
     }

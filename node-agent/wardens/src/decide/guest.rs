@@ -1,7 +1,7 @@
-//! What a guest warden decides: what it does with the family that it has, and when that ends.
+//! The guest warden's state machine, which decides what to do with its family and when to terminate it.
 //!
-//! What home asks for is done as the [`Keeper`] says. While home is out of reach the family computes on for a part of its
-//! lease, stands still then, and ends with the lease: see [`lease`](crate::lease).
+//! Home's requests are handled by the [`Keeper`]. While home is unreachable, the family keeps running for part of its
+//! lease, is then paused, and is killed when the lease expires; see [`lease`](crate::lease).
 
 use std::time::Duration;
 
@@ -10,54 +10,54 @@ use transport::Epoch;
 
 use crate::lease::{Contact, Hold, Turn, is_forsaken};
 
-/// What happens to a guest warden.
+/// An input to the guest warden's state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum GuestEvent {
-    /// Home asks for something.
+    /// Home sent a handoff request.
     Asked(Ask),
-    /// Its hands have done it. Of [`Ask::Take`] and [`Ask::Accept`], what came of it.
+    /// The driver completed a request. [`Ask::Take`] and [`Ask::Accept`] yield a digest.
     Did(Ask, Option<Digest>),
-    /// They could not.
+    /// The driver failed to complete a request.
     CouldNot(Ask),
-    /// Home refuses the calls of this epoch: another one counts.
+    /// Home rejects calls of this epoch, because another epoch is current.
     Fenced(Epoch),
-    /// Home has not answered for so long, of this lease.
+    /// Home has been silent for the first duration. The second is the lease.
     Silent(Duration, Duration),
-    /// Home was heard of.
+    /// A message from home has arrived.
     Heard,
-    /// Every thread stands still, as was asked for by [`GuestAction::Hold`].
+    /// Every thread has stopped, as requested by [`GuestAction::Pause`].
     Holds,
-    /// The home warden is no more.
+    /// The home warden has exited.
     Orphaned,
 }
 
-/// What is to be done about it, in this order.
+/// An action for the guest warden to perform. Actions are performed in the order returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum GuestAction {
-    /// Its hands begin with this. [`Ask::GoOn`] puts an end to whatever they are at.
+    /// Start executing this request. [`Ask::GoOn`] cancels any request in progress.
     Do(Ask),
-    /// Home is answered.
+    /// Send this reply to home.
     Say(Answer),
-    /// Home is asked whether it is there.
+    /// Ping home to check whether it is reachable.
     Knock,
-    /// The family stands still as soon as nothing is in the way of that; then it [`Holds`](GuestEvent::Holds).
+    /// Pause the family as soon as possible, then report [`Paused`](GuestEvent::Paused).
     Hold,
-    /// It stands still no longer: home is back.
+    /// Resume the paused family, because home is reachable again.
     Release,
-    /// The family here ends, and the warden with it.
+    /// Kill the family at this guest, and exit the warden.
     End(End),
 }
 
-/// Why a family ends at its guest.
+/// The reason why a guest warden kills its family and exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum End {
-    /// Home said so.
+    /// Home requested it.
     Told,
-    /// Home has not answered for the whole lease.
+    /// Home has not responded for the whole lease.
     Unheard,
-    /// Home is out of reach, and the family has never run here: it goes on where it was.
+    /// Home is unreachable and the family has never run here, so it continues at its source.
     Forsaken,
-    /// The home warden is no more.
+    /// The home warden has exited.
     Orphaned,
 }
 
@@ -69,34 +69,35 @@ pub struct Guest {
 }
 
 impl Guest {
-    /// How far the family is here.
+    /// Returns the handoff state of the family at this guest.
     #[must_use]
     pub fn keeper(&self) -> &Keeper {
         &self.keeper
     }
 
-    /// Whether the family computes: it runs here, and is not held.
+    /// Returns whether the family is executing: it runs here and is not paused.
     #[must_use]
     pub fn computes(&self) -> bool {
         self.keeper.runs_in().is_some() && self.hold != Hold::Holds
     }
 
-    /// Whether home has a say in when the family stands still: it has yet to run here, or home wants it to stop.
+    /// Returns whether a migration controls the family's run state: it is not running here, or home has asked to stop
+    /// it.
     #[must_use]
     pub fn is_moving(&self) -> bool {
         self.keeper.runs_in().is_none() || matches!(self.keeper.busy(), Some(Ask::Stop(_)))
     }
 
-    /// Whether the family is to stand still, and does not yet.
+    /// Returns whether the family should be paused and has not stopped yet.
     #[must_use]
     pub fn is_hold_due(&self) -> bool {
         self.hold == Hold::Due && !self.is_moving()
     }
 
-    /// One event; what to do about it, in this order.
+    /// Handles one event and returns the actions to perform, in order.
     pub fn step(&mut self, event: GuestEvent) -> Vec<GuestAction> {
         let event = match event {
-            // What is to end does not go on before that.
+            // Do not unpause a family that is about to be discarded.
             GuestEvent::Asked(ask @ Ask::Discard(_)) => Event::Asked(ask),
             GuestEvent::Asked(ask) => {
                 let mut actions = self.contact(Contact::Kept);

@@ -1,12 +1,12 @@
-//! What a home warden decides: where its family is to be, and which guest wardens have a say in that.
+//! The home warden's state machine, which decides where its family runs and which guest wardens are still active.
 //!
 //! ```text
-//!   Ordered ──▶ Record, Tell … Tell ──▶ Moved, or NotMoved and the family goes on where it was
-//!      └─────▶ Refused                  whoever is not needed any more is dismissed first
-//!   Gone ─────▶ nothing, or the move is undone, or Lost: the body was there
+//! MoveRequested ──▶ Record, Send … Send ──▶ Moved, or NotMoved and the family stays where it was
+//! MoveRequested ──▶ Refused                 (guest wardens that are no longer needed are dismissed first)
+//! Gone ───────────▶ nothing, or a rollback, or Lost if the body was there
 //! ```
-//! The steps of a move are those of the [`Residence`]. What was told last waits for its answer; if something overtakes it,
-//! [`Home::awaits`] says so, and whoever does it stops.
+//! The steps of a migration are those of [`Residence`]. The last request sent awaits its reply. If an event supersedes
+//! it, [`Home::awaits`] returns false and the driver abandons it.
 
 use std::collections::BTreeSet;
 
@@ -14,41 +14,41 @@ use ipc_home::residence::{self, Reason, Residence, Verdict};
 use migration::travel::handoff::{Answer, Ask, Incarnation, Seat};
 use transport::Epoch;
 
-/// What happens to a home warden.
+/// An input to the home warden's state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum HomeEvent {
-    /// This guest warden has a say from now on: the family may come to it.
+    /// This guest warden is now active, and the family may migrate to it.
     Joined(Incarnation),
-    /// Somebody wants the family at this seat.
+    /// A migration to this location was requested.
     Ordered(Seat),
-    /// The record asked for is on disk.
+    /// The requested epoch record has been written to disk.
     Recorded,
-    /// It cannot be written.
+    /// The epoch record could not be written.
     NotRecorded,
-    /// A seat has answered; home's own hands speak as [`Seat::Home`].
+    /// A location replied. Steps that home performs itself reply as [`Seat::Home`].
     Heard(Seat, Answer),
-    /// A seat could not do this, or did not say in time whether it has.
+    /// A location failed to carry out this request, or did not reply in time.
     Failed(Seat, Ask),
-    /// A guest warden is no more, and its bodies with it.
+    /// A guest warden has exited, and its bodies died with it.
     Gone(Incarnation),
 }
 
-/// What is to be done about it, in this order.
+/// An action for the home warden to perform. Actions are performed in the order returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum HomeAction {
-    /// Write that every epoch up to this one may be in use.
+    /// Record on disk that all epochs up to this one may be in use.
     Record(Epoch),
-    /// Have a seat do this; it answers, but for [`Ask::Discard`].
+    /// Send a request to a location. Every request except [`Ask::Discard`] gets a reply.
     Tell(Seat, Ask),
-    /// This guest warden has no say any more: what is there of this epoch or an earlier one is to end.
+    /// Deactivate this guest warden, and have it discard any bodies of this epoch or an earlier one.
     Dismiss(Incarnation, Epoch),
-    /// Whoever has given the last order hears that it is not carried out; the one before him is not concerned.
+    /// Reject the latest migration request. A migration that is already in progress is not affected.
     Refused(Reason),
-    /// The order is carried out.
+    /// The migration succeeded.
     Moved,
-    /// The order cannot be carried out: the family goes on where it was.
+    /// The migration failed, and the family continues at its source.
     NotMoved(Reason),
-    /// The body is gone: every process of the family ends.
+    /// The body is lost, so every process of the family must exit.
     Lost(Reason),
 }
 
@@ -56,36 +56,37 @@ pub enum HomeAction {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Home {
     residence: Residence,
-    /// Guest wardens that have a say.
+    /// The active guest wardens, whose messages are accepted.
     guests: BTreeSet<Incarnation>,
 }
 
 impl Home {
-    /// Of a family at home; `recorded` is what the last record says, 0 if there is none.
+    /// Creates the state for a family that is at home. `recorded` is the last epoch recorded on disk, or 0 if there is
+    /// none.
     #[must_use]
     pub fn new(recorded: Epoch) -> Home {
         Home { residence: Residence::at_home(recorded), guests: BTreeSet::new() }
     }
 
-    /// Where the family is.
+    /// Returns the family's placement.
     #[must_use]
     pub fn residence(&self) -> &Residence {
         &self.residence
     }
 
-    /// Whether the words of this guest warden count.
+    /// Returns whether this guest warden is active, so that its messages are accepted.
     #[must_use]
     pub fn hears(&self, guest: Incarnation) -> bool {
         self.guests.contains(&guest)
     }
 
-    /// Whether this is what is being waited for. If not, something has overtaken it.
+    /// Returns whether this request still awaits its reply. If not, it has been superseded.
     #[must_use]
     pub fn awaits(&self, seat: Seat, ask: Ask) -> bool {
         self.residence.asked() == Some((seat, ask))
     }
 
-    /// One event; what to do about it, in this order.
+    /// Handles one event and returns the actions to perform, in order.
     pub fn step(&mut self, event: HomeEvent) -> Vec<HomeAction> {
         let event = match event {
             HomeEvent::Joined(guest) => {
@@ -100,10 +101,10 @@ impl Home {
             HomeEvent::Heard(Seat::Guest(guest), _) if !self.hears(guest) => return Vec::new(),
             HomeEvent::Heard(seat, answer) => residence::Event::Heard(seat, answer),
             HomeEvent::Failed(seat, ask) => match ask {
-                // Whether it was heard is not known, and nothing else will do.
+                // The request may or may not have arrived, and there is no alternative step, so treat it as a timeout.
                 Ask::Start(_) | Ask::GoOn { .. } if self.awaits(seat, ask) => residence::Event::TimeUp,
                 Ask::Start(_) | Ask::GoOn { .. } => return Vec::new(),
-                // What is left of the program cannot make the calls of its body.
+                // The process at home could not become a deputy, so it cannot execute its body's calls.
                 Ask::Discard(_) => residence::Event::Gone(self.residence.seat()),
                 _ => residence::Event::Heard(seat, Answer::Failed(ask)),
             },
@@ -112,7 +113,7 @@ impl Home {
         self.translate(actions)
     }
 
-    /// A call of a body has come; the actions come before its execution.
+    /// Decides how to handle a call from a body. The returned actions must be performed before the call is executed.
     pub fn called(&mut self, guest: Incarnation, epoch: Epoch) -> (Verdict, Vec<HomeAction>) {
         if !self.hears(guest) {
             return (Verdict::Fence, Vec::new());
@@ -130,7 +131,8 @@ impl Home {
         self.translate(actions).into_iter().map(refused).collect()
     }
 
-    /// Dismissals come first: nobody waits for them, and who is dismissed may hold on to what is needed elsewhere.
+    /// Converts placement actions into home actions. Dismissals come first, because they need no reply and a dismissed
+    /// warden may hold resources that are needed elsewhere.
     fn translate(&mut self, actions: Vec<residence::Action>) -> Vec<HomeAction> {
         if actions.is_empty() {
             return Vec::new();
@@ -147,8 +149,8 @@ impl Home {
         translated
     }
 
-    /// Whoever neither has the family, nor is to have it, nor could take it back; in an epoch that covers whatever they
-    /// have heard of.
+    /// Dismisses every guest warden that is not the current location, the destination or a rollback source. The
+    /// dismissal uses the highest epoch issued, so it covers anything they hold.
     fn dismiss_unneeded(&mut self) -> Vec<HomeAction> {
         let residence = &self.residence;
         let needed = [Some(residence.seat()), Some(residence.present()), residence.destination()];

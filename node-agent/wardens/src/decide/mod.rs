@@ -1,6 +1,7 @@
-//! What wardens decide: state machines without socket, clock or process. One event goes in, what is to be done comes out.
+//! The wardens' decision logic: state machines that do no I/O and read no clock. Each takes one event and returns
+//! actions.
 //!
-//! The wardens' processes are the hands of these machines, and so is the simulator, which runs them in virtual time.
+//! They are driven by the warden processes, and by the simulator, which runs them in virtual time.
 
 mod guest;
 mod home;

@@ -1,38 +1,39 @@
-//! When a family can stand still, and when it can be sent on: what is in the way ends by itself, or not in time.
+//! Decides when a family at a guest can be frozen and captured, and when waiting for that has timed out.
 
 use std::time::Duration;
 
 use ipc_home::guest::Transfers;
 
-/// How the threads of a family are.
+/// The state of a family's threads.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Standing {
-    /// All have stopped.
+    /// All threads have stopped.
     pub(crate) is_frozen: bool,
-    /// They have been told to.
+    /// The threads have been told to stop.
     pub(crate) is_freezing: bool,
-    /// One is in a call that no other node could go on with, such as fork.
+    /// A thread is in a call that cannot be continued on another node, such as fork.
     pub(crate) is_busy: bool,
-    /// A process has a new program that is not complete here.
+    /// A process has called `execve`, and its new program has not fully arrived yet.
     pub(crate) is_between_programs: bool,
-    /// Calls that go on in pieces.
+    /// State of the split calls that are in progress.
     pub(crate) transfers: Transfers,
 }
 
-/// What comes next.
+/// The next step towards freezing or capturing a family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pursuit {
-    /// Something is in the way still.
+    /// The family is not ready yet.
     Wait,
-    /// All threads are told to stop.
+    /// Tell all threads to stop.
     Freeze,
     /// A thread has not stopped in time.
     Late,
-    /// It is as home wants it.
+    /// The family is in the state that home requested.
     Done,
 }
 
-/// Home wants every thread to stop, since so long; or they were told to, since so long.
+/// Returns the next step for a stop request. `waited` is the time since the request, or since the threads were told to
+/// stop.
 pub(crate) fn stop(family: Standing, to_home: bool, waited: Duration) -> Pursuit {
     let Standing { is_frozen, is_freezing, is_busy, is_between_programs, transfers } = family;
     let in_pieces = match transfers {
@@ -48,26 +49,26 @@ pub(crate) fn stop(family: Standing, to_home: bool, waited: Duration) -> Pursuit
     }
 }
 
-/// Home wants what is still missing at the next seat. At the next guest a call under way is issued again; at home it must
-/// have its end first.
+/// Returns the next step for a request to send the remaining state. Another guest reissues pending calls, but before a
+/// migration home they must complete.
 pub(crate) fn take(is_ending: bool, to_home: bool, has_settled_calls: bool) -> Pursuit {
     if is_ending || to_home && !has_settled_calls { Pursuit::Wait } else { Pursuit::Done }
 }
 
-/// Returns the time that a step may take in addition, since each process and each thread is handled in turn.
+/// Returns the extra time allowed for a step of a large family, whose processes and threads are handled one at a time.
 pub(crate) fn allowance(processes: usize, threads: usize) -> Duration {
     let further = |count: usize| u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
     PER_PROCESS * further(processes) + PER_THREAD * further(threads)
 }
 
-/// About fifty times what an idle machine needs.
+/// Extra time per process, about fifty times what an idle machine needs.
 const PER_PROCESS: Duration = Duration::from_millis(100);
 const PER_THREAD: Duration = Duration::from_millis(10);
 
-/// From the first stopped thread to the last: a thread may have to wait for a page.
+/// Timeout from the first stopped thread to the last. A thread may have to wait for a page.
 pub(crate) const FREEZE_LIMIT: Duration = Duration::from_secs(3);
 
-/// For a call in pieces to end by itself before the family comes home.
+/// How long to wait for a split call that may block to finish before the family comes home.
 const PIECES_LIMIT: Duration = Duration::from_millis(300);
 
 #[cfg(test)]
@@ -98,7 +99,7 @@ mod tests {
     fn a_call_in_pieces_ends_before_the_family_comes_home_if_it_can() {
         let sends = |transfers| Standing { transfers, ..RUNS };
         for transfers in [Transfers::Unblocked, Transfers::MayBlock] {
-            assert_eq!(stop(sends(transfers), false, NOW), Pursuit::Freeze, "the next guest goes on with it");
+            assert_eq!(stop(sends(transfers), false, NOW), Pursuit::Freeze, "the next guest continues the split call");
             assert_eq!(stop(sends(transfers), true, NOW), Pursuit::Wait);
         }
         assert_eq!(stop(sends(Transfers::Unblocked), true, PIECES_LIMIT), Pursuit::Wait);
@@ -110,6 +111,6 @@ mod tests {
         assert_eq!(take(false, false, false), Pursuit::Done);
         assert_eq!(take(false, true, false), Pursuit::Wait);
         assert_eq!(take(false, true, true), Pursuit::Done);
-        assert_eq!(take(true, false, true), Pursuit::Wait, "a process is at its end");
+        assert_eq!(take(true, false, true), Pursuit::Wait, "capture must wait while a process is exiting");
     }
 }

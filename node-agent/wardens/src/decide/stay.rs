@@ -1,25 +1,26 @@
-//! How long a program is left at home that came there by itself: what it needed may leave nothing to look at, and no policy is to
-//! send it to and fro.
+//! The cooldown during which a program that came home by itself may not migrate again. Its reason for returning may not
+//! be detectable afterwards, and the balancer must not send it back and forth.
 
 use std::time::Duration;
 
-/// One stay at home, by the time since 1970: wardens and agents come and go meanwhile.
+/// One cooldown period. It uses wall-clock time because it outlives wardens and agents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stay {
-    /// When it may leave again.
+    /// When the program may leave again, as time since the Unix epoch.
     pub(crate) until: Duration,
-    /// How long that is in all.
+    /// Total length of the cooldown.
     pub(crate) lasts: Duration,
 }
 
 impl Stay {
-    /// The stay that begins now, after the last one if there was any: each lasts twice as long.
+    /// Returns a cooldown that starts now and is twice as long as the previous one, within fixed bounds.
     pub(crate) fn after(last: Option<Stay>, now: Duration) -> Stay {
         let lasts = last.map_or(FIRST, |last| (last.lasts * 2).clamp(FIRST, LONGEST));
         Stay { until: now + lasts, lasts }
     }
 
-    /// What is left of it; none if it is over. A clock that was set back makes none longer.
+    /// Returns the remaining time, or `None` if the cooldown is over. It never exceeds the duration, even if the clock
+    /// was set back.
     pub(crate) fn rest(self, now: Duration) -> Option<Duration> {
         let rest = self.until.checked_sub(now).filter(|rest| !rest.is_zero())?;
         Some(rest.min(self.lasts))

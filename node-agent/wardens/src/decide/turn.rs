@@ -1,48 +1,49 @@
-//! What a home warden turns to when nothing is under way.
+//! Chooses the next task of an idle home warden.
 
-/// What there is to do, and who is left.
+/// The warden state that determines the next task.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Standing {
-    /// A process of the family has a new program that has not begun.
+    /// A process of the family has called `execve`, and its new program has not started yet.
     pub(crate) has_programs: bool,
-    /// The body is gone.
+    /// The body has been lost.
     pub(crate) is_lost: bool,
-    /// The family needs home.
+    /// The family needs to be recalled home.
     pub(crate) is_summoned: bool,
-    /// An agent has asked for something that takes time.
+    /// An agent has sent a long-running request.
     pub(crate) has_questions: bool,
     /// The family is at a guest.
     pub(crate) is_away: bool,
-    /// Every process of the family has ended.
+    /// Every process of the family has exited.
     pub(crate) has_ended: bool,
-    /// No agent is there any more.
+    /// All agents have disconnected.
     pub(crate) is_alone: bool,
 }
 
-/// What comes next.
+/// The next task of a home warden.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Turn {
-    /// New programs follow their family.
+    /// Send newly executed programs to their family's guest.
     Programs,
-    /// Every process of the family ends.
+    /// Terminate every process of the family.
     EndFamily,
-    /// The family is brought home, since it needs that.
+    /// Bring the family home, because it needs to run there.
     ComeHome,
-    /// An agent is answered.
+    /// Serve an agent's request.
     Answer,
-    /// Nothing is left to do.
+    /// Exit the warden, since nothing is left to do.
     Leave,
 }
 
-/// The most urgent first; `None`: to wait.
+/// Returns the most urgent task, or `None` to keep waiting.
 pub(crate) fn next(standing: Standing) -> Option<Turn> {
     let Standing { has_programs, is_lost, is_summoned, has_questions, is_away, has_ended, is_alone } =
         standing;
     match () {
-        // Whoever has just started one has the program at home, which can go on there.
+        // A process that has just called `execve` has its program at home, where it can continue even if the body is
+        // lost.
         () if has_programs => Some(Turn::Programs),
         () if is_lost => Some(Turn::EndFamily),
-        // A thread of it waits for that.
+        // A thread of the family is blocked until the recall.
         () if is_summoned && !has_ended => Some(Turn::ComeHome),
         () if has_questions => Some(Turn::Answer),
         () if is_away => has_ended.then_some(Turn::Leave),
@@ -70,7 +71,7 @@ mod tests {
         assert_eq!(next(all), Some(Turn::EndFamily));
         all.is_lost = false;
         assert_eq!(next(Standing { has_ended: false, ..all }), Some(Turn::ComeHome));
-        assert_eq!(next(all), Some(Turn::Answer), "nobody is left to come home");
+        assert_eq!(next(all), Some(Turn::Answer), "a family that has exited needs no recall");
         all.is_summoned = false;
         assert_eq!(next(all), Some(Turn::Answer));
         all.has_questions = false;

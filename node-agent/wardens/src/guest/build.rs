@@ -1,4 +1,4 @@
-//! Building what home sends: empty processes, then bodies, then new programs.
+//! Builds an incoming family at the guest: first stub processes, then bodies, and later the programs that it executes.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -28,7 +28,7 @@ use crate::handoff::ToHome;
 use crate::link::Link;
 use crate::memory::Plan;
 
-/// What home wants to be prepared.
+/// The parameters of home's `Prepare` request.
 pub(super) struct Preparation {
     pub(super) epoch: Epoch,
     pub(super) foothold: Foothold,
@@ -39,7 +39,7 @@ pub(super) struct Preparation {
 }
 
 impl GuestWarden {
-    /// Asks home what time it is; what it wants to be prepared must wait for that.
+    /// Requests home's clocks. The preparation is deferred until the clock offset has been measured.
     pub(super) fn ask_clocks(&mut self, mut preparation: Preparation) -> Result<(), String> {
         let question = preparation.clocks.ask(clocks::own().map_err(describe)?);
         self.preparation = Some(preparation);
@@ -65,8 +65,9 @@ impl GuestWarden {
 
     fn prepare(&mut self, preparation: Preparation) -> Result<(), String> {
         let Preparation { foothold, transfer, pages_from, lease, clocks, epoch: _ } = preparation;
-        let offsets = clocks.offsets().ok_or("home did not say what time it is")?;
-        // The namespaces first: they need a process with a single thread, and the pages thread is the second one.
+        let offsets = clocks.offsets().ok_or("the home node did not report its clocks")?;
+        // Create the namespaces first. That requires a single-threaded process, and the pages thread would be a second
+        // thread.
         self.groups = Groups::of_family(self.settings.node_id, self.settings.family_memory, self.nice);
         let init = FamilyInit::start(offsets, &self.groups, self.settings.family_memory).map_err(describe)?;
         let progress = Arc::default();
@@ -108,11 +109,11 @@ impl GuestWarden {
         Ok(())
     }
 
-    /// Gives processes the mappings that their memory needs, as far as nothing stands in the way.
+    /// Serves queued mapping requests in order, until one has to wait.
     pub(super) fn lay_out(&mut self) {
         while let Some(order) = self.orders.pop_front() {
             if self.given_up.contains(&order.transfer) {
-                let _ = order.done.send(Err("home has given this program up".to_owned()));
+                let _ = order.done.send(Err("the home node cancelled the transfer of this program".to_owned()));
                 continue;
             }
             let (Stage::Building(family) | Stage::Living(family)) = &mut self.stage else { return };
@@ -122,7 +123,7 @@ impl GuestWarden {
                 continue;
             }
             if family.guest.processes().contains_key(&order.pid) {
-                // The process has a new program; its former body must have ended, which comes as an event.
+                // The process has called `execve`. Its old body must exit first, which arrives as an event.
                 family.guest.end(order.pid);
                 return self.orders.push_front(order);
             }
@@ -134,12 +135,12 @@ impl GuestWarden {
                 family.vessels.insert(pid, vessel);
                 target.map(Some)
             });
-            // A transfer that was given up does not want to know.
+            // The receiver is gone if the transfer was cancelled.
             let _ = done.send(target);
         }
     }
 
-    /// Goes on once all memory of a transfer is there.
+    /// Raises [`Event::Received`] once all memory of a transfer has arrived.
     pub(super) fn await_memory(&mut self, arrival: Arrival, transfer: u64) {
         let (Stage::Building(family) | Stage::Living(family)) = &self.stage else { return };
         let (received, events) = (family.bulk.received(transfer), self.events.clone());
@@ -155,7 +156,7 @@ impl GuestWarden {
             Arrival::Family(ask @ Ask::Accept(_, expected), image) => {
                 let whole = received.and_then(|sum| sum.with(&image).map(Digest).map_err(describe));
                 let complete = match whole {
-                    // What is another one is not even made.
+                    // Do not build a family whose digest does not match.
                     Ok(digest) if digest != expected => Ok(digest),
                     Ok(digest) => self.complete(&image).await.map(|()| digest),
                     Err(reason) => Err(reason),
@@ -165,7 +166,7 @@ impl GuestWarden {
                     Err(reason) => self.could_not(ask, reason),
                 }
             }
-            // Home asks for nothing else with a family.
+            // Only `Accept` requests carry a family.
             Arrival::Family(..) => {}
             Arrival::Program { image, transfer, digest: expected } => {
                 let built = received.and_then(|sum| {
@@ -183,12 +184,12 @@ impl GuestWarden {
 
     async fn complete(&mut self, image: &FamilyImage) -> Result<(), String> {
         let Stage::Building(mut family) = std::mem::replace(&mut self.stage, Stage::Empty) else {
-            return Err("registers for a body that was not prepared".to_owned());
+            return Err("received registers for a family that was not prepared".to_owned());
         };
         for process in &image.processes {
             family.enliven(process, &self.waiter)?;
         }
-        // Those that ended after their memory had begun to travel.
+        // Discard the stubs of processes that exited after their memory transfer began.
         family.vessels.drain().for_each(|(_, vessel)| vessel.end());
         family.forget_what_stayed(image)?;
         self.stage = Stage::Living(family);
@@ -198,21 +199,21 @@ impl GuestWarden {
     }
 
     fn build_program(&mut self, image: &ProcessImage) -> Result<(), String> {
-        let Stage::Living(family) = &mut self.stage else { return Err("no family".to_owned()) };
+        let Stage::Living(family) = &mut self.stage else { return Err("no process family is running on this guest".to_owned()) };
         family.enliven(image, &self.waiter)?;
-        // One that stands still goes on as a whole.
+        // A frozen family is resumed as a whole later.
         if !family.guest.is_freezing() {
             family.guest.start();
         }
         Ok(())
     }
 
-    /// Ends a body, or what was to become one by this transfer.
+    /// Kills a body, and cancels the transfer of its new program if one is given.
     pub(super) fn end(&mut self, pid: u32, transfer: Option<u64>) {
         self.orders.retain(|order| order.pid != pid);
         let (Stage::Building(family) | Stage::Living(family)) = &mut self.stage else { return };
         if let Some(transfer) = transfer {
-            // Its memory may be on the way still, and its mappings must not come to be made.
+            // Its memory may still be in flight, and its mappings must not be created.
             family.bulk.refuse(transfer);
             self.given_up.push_back(transfer);
             self.given_up.drain(..self.given_up.len().saturating_sub(GIVEN_UP_MAX));
@@ -245,9 +246,9 @@ impl Family {
         vessel.lay_out(waiter, layout, &gone, still)
     }
 
-    /// Makes a body of a vessel whose memory is complete.
+    /// Turns a stub process whose memory is complete into a body.
     fn enliven(&mut self, image: &ProcessImage, waiter: &Waiter) -> Result<(), String> {
-        let vessel = self.vessels.remove(&image.pid).ok_or("registers for a process without memory")?;
+        let vessel = self.vessels.remove(&image.pid).ok_or("received registers for a process whose memory has not arrived")?;
         self.guest.limit(image.pid, vessel.outer, image.supplement.limits);
         let body = Body::complete(vessel, image, &filter_of(image), &self.init, waiter).map_err(describe)?;
         self.guest.adopt(body, image);
@@ -261,7 +262,8 @@ fn target(vessel: &Vessel) -> Result<Target, String> {
     Ok(Target { memory, uffd: Some(uffd), staged: None })
 }
 
-/// More than can be on their way at once: home sends one program after the other.
+/// Number of cancelled transfers to remember. It exceeds what can be in flight, because home sends programs one at a
+/// time.
 const GIVEN_UP_MAX: usize = 64;
 
 fn filter_of(image: &ProcessImage) -> Vec<FilterInstruction> {

@@ -1,13 +1,13 @@
-//! How far home's clocks are ahead of this node's.
+//! Estimates the offset of home's clocks from this node's.
 //!
-//! The offsets of a time namespace can be set only before the first process enters it, so they are measured before a
-//! family's namespaces are made: home is asked for its clocks several times, one question after the other. It read them
-//! at some instant between question and answer, and the middle of the two is wrong by half of the time between them at
-//! most. The shortest exchange of all counts: whatever waited somewhere on a busy machine made its exchange longer.
+//! A time namespace's offsets can only be set before the first process enters it, so they are measured before the
+//! family's namespaces are created. The guest queries home's clocks several times in sequence. Home reads them at some
+//! point between query and reply, so the midpoint is off by at most half the round trip. The exchange with the shortest
+//! round trip is used, because queueing on a busy machine only makes exchanges longer.
 //!
-//! What remains is an error of at most half of the shortest round trip. Between a thread's last instruction at one node
-//! and its first at another lies more than a round trip, so the program's clocks do not step back, unless every
-//! exchange took much longer than the frames of the move itself.
+//! The remaining error is at most half the shortest round trip. More than a round trip passes between a thread's last
+//! instruction on one node and its first on the next, so the program's clocks do not step backwards unless every
+//! exchange took much longer than the migration's own messages.
 
 use std::io;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use migration::sys::clock;
 
 use crate::clocks::Clocks;
 
-/// What the exchanges so far have told.
+/// The clock offset estimate from the exchanges so far.
 #[derive(Debug, Default)]
 pub(super) struct Estimate {
     asked: Option<(u64, Clocks)>,
     questions: u64,
     best: Option<Exchange>,
-    /// All exchanges together.
+    /// Total duration of all exchanges.
     spent_ns: i64,
 }
 
@@ -34,14 +34,14 @@ struct Exchange {
 }
 
 impl Estimate {
-    /// The number of the next question, which is asked now.
+    /// Records that a query is sent at `now`, and returns its ID.
     pub(super) fn ask(&mut self, now: Clocks) -> u64 {
         self.questions += 1;
         self.asked = Some((self.questions, now));
         self.questions
     }
 
-    /// Home's answer to a question, heard now. True if it is worth asking once more.
+    /// Processes home's reply to a query, received at `now`. Returns whether another query is worthwhile.
     pub(super) fn heard(&mut self, question: u64, home: Clocks, now: Clocks) -> bool {
         let Some((_, asked)) = self.asked.take_if(|(number, _)| *number == question) else { return false };
         let round_trip_ns = now.monotonic_ns - asked.monotonic_ns;
@@ -57,7 +57,7 @@ impl Estimate {
         self.questions < EXCHANGES_MIN || self.questions < EXCHANGES_MAX && self.spent_ns < SPENT_NS_MAX
     }
 
-    /// Returns the family's clocks at the instant when this node's are `now`.
+    /// Converts a reading of this node's clocks into the family's clocks.
     pub(super) fn of_family(&self, now: Clocks) -> Option<Clocks> {
         let ahead = self.best?.ahead;
         Some(Clocks {
@@ -66,12 +66,12 @@ impl Estimate {
         })
     }
 
-    /// How far the clocks of a namespace that is made here must be ahead of the machine's: this node's own may be
-    /// shifted themselves.
+    /// Returns the offsets for a new time namespace, relative to the machine's clocks. They include this process's own
+    /// namespace offsets.
     pub(super) fn offsets(&self) -> Option<ClockOffsets> {
         let Exchange { ahead, round_trip_ns } = self.best?;
         let round_trip = Duration::from_nanos(u64::try_from(round_trip_ns).unwrap_or(0));
-        tracing::debug!(?ahead, ?round_trip, exchanges = self.questions, "home's clocks");
+        tracing::debug!(?ahead, ?round_trip, exchanges = self.questions, "measured the offset of the home node's clocks");
         Some(ClockOffsets {
             monotonic_ns: own_shift("monotonic") + ahead.monotonic_ns,
             boottime_ns: own_shift("boottime") + ahead.boottime_ns,
@@ -79,12 +79,12 @@ impl Estimate {
     }
 }
 
-/// This node's clocks now.
+/// Reads this node's clocks.
 pub(super) fn own() -> io::Result<Clocks> {
     Ok(Clocks { monotonic_ns: clock::monotonic_ns()?, boottime_ns: clock::boottime_ns()? })
 }
 
-/// By which this process's namespace shifts the machine's clock.
+/// Returns the offset of this process's time namespace for the named clock, in nanoseconds.
 fn own_shift(clock: &str) -> i64 {
     let text = std::fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default();
     let shift = text.lines().find_map(|line| {
@@ -96,22 +96,22 @@ fn own_shift(clock: &str) -> i64 {
     shift.unwrap_or(0)
 }
 
-/// So that one that met nothing on its way is among them.
+/// Minimum number of exchanges, so that at least one is likely to be undelayed.
 const EXCHANGES_MIN: u64 = 4;
 
 const EXCHANGES_MAX: u64 = 16;
 
-/// Over a long line the exchanges must not make up the move.
+/// Time budget for the exchanges, so that they do not dominate a migration over a high-latency link.
 const SPENT_NS_MAX: i64 = 20_000_000;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Home's clocks are ahead by this.
+    /// The simulated offset of home's clocks.
     const AHEAD_NS: i64 = 3_600_000_000_000;
 
-    /// Both ends with a clock of their own, and a network in between.
+    /// Simulates one exchange with the given one-way delays.
     fn exchange(estimate: &mut Estimate, now_ns: &mut i64, there_ns: i64, back_ns: i64) -> bool {
         let clocks = |ns: i64| Clocks { monotonic_ns: ns, boottime_ns: ns + 1_000 };
         let question = estimate.ask(clocks(*now_ns));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     fn ahead_ns(estimate: &Estimate) -> i64 {
-        let ahead = estimate.best.expect("an exchange").ahead;
+        let ahead = estimate.best.expect("at least one exchange must have completed").ahead;
         assert_eq!(ahead.monotonic_ns, ahead.boottime_ns);
         ahead.monotonic_ns
     }
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn the_exchange_that_met_nothing_on_its_way_counts() {
         let (mut estimate, mut now_ns) = (Estimate::default(), 7_000);
-        // The question of the first and the answer of the third wait 15 ms in some queue.
+        // The first query and the third reply are each delayed by 15 ms.
         for (there_ns, back_ns) in [(15_000_000, 100_000), (120_000, 80_000), (100_000, 15_000_000)] {
             assert!(exchange(&mut estimate, &mut now_ns, there_ns, back_ns));
         }

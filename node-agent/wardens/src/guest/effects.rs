@@ -1,4 +1,4 @@
-//! What the bodies and the kernel have for this warden, and what home is told of it.
+//! Carries out the effects that the bodies produce, reaps their wait statuses, and reports both to home.
 
 use std::time::{Duration, Instant};
 
@@ -42,7 +42,7 @@ impl GuestWarden {
         }
     }
 
-    /// Tells home of refused calls, now and then; returns when to ask again if there is more to tell.
+    /// Reports refused calls to home, rate-limited. Returns the time until the next report if one is pending.
     pub(super) fn tell_refused(&mut self) -> Option<Duration> {
         let Stage::Living(family) = &self.stage else { return None };
         let sum = family.guest.refused().values().sum();
@@ -60,7 +60,7 @@ impl GuestWarden {
     }
 
     pub(super) fn reap(&mut self) {
-        let waiter_has_none = |error| tracing::error!(%error, "waiting for the family");
+        let waiter_has_none = |error| tracing::error!(%error, "waitpid failed for the family's processes");
         loop {
             match self.waiter.any() {
                 Ok(Some((outer, event))) => {
@@ -77,7 +77,7 @@ impl GuestWarden {
         }
     }
 
-    /// Home hears of the reason before it hears of the end.
+    /// Reports new OOM kills, so that home learns the cause before it learns of the exit.
     fn tell_memory_kills(&mut self) {
         let kills = self.groups.memory_kills();
         if kills > self.memory_kills {
@@ -87,5 +87,5 @@ impl GuestWarden {
     }
 }
 
-/// Between two reports of refused calls.
+/// Minimum interval between reports of refused calls.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);

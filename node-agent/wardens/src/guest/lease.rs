@@ -1,13 +1,12 @@
-//! What becomes of a family that home is out of reach of: it computes on for 0.8 of its lease, stands still then, and
-//! goes on when home answers again. At the end of the lease the family ends.
-//! While one of its threads waits for home in a call that no other node could go on with, such as fork, the others are not
-//! stopped before that end.
+//! Enforces the lease when home is unreachable. The family keeps running for 80 % of its lease, is then paused, and
+//! resumes when home responds. When the lease expires, the family is killed. While one of its threads waits for home in
+//! a call that cannot be continued on another node, such as fork, the other threads are not paused.
 //!
-//! A family that has never run here does not wait for that: it counts elsewhere, or not yet. (Only if the guest that it came
-//! from has died as well, between home's commit and a word that is lost on a cut link, does it count here already.)
+//! A family that has never run here is discarded sooner, because its valid body is still elsewhere. (The exception is
+//! when its previous guest also died, between home's commit and a start request that was lost on the broken link.)
 //!
-//! None of this decides what counts: home executes no call that it does not hear of, and runs no second body. It only
-//! saves the guest from computing for nobody.
+//! The lease does not decide which body is valid: home executes only the calls that reach it, and never runs a second
+//! body. It only saves the guest from useless computation.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,14 +20,14 @@ use crate::decide::{End, GuestEvent};
 use crate::handoff::ToHome;
 
 impl GuestWarden {
-    /// Home was not heard of for a while, or is again.
+    /// Handles loss and recovery of the link to home.
     pub(super) fn contact(&mut self) {
         if let Some(link) = &self.link {
             self.decide(GuestEvent::Silent(link.silence(), link.lease), None);
         }
     }
 
-    /// Asks home whether it is there, from wherever this node is reached by now.
+    /// Pings home, after rebinding the sockets if this node's address has changed.
     pub(super) fn knock(&mut self) {
         if follow_address(&self.endpoint)
             && let Stage::Building(family) | Stage::Living(family) = &self.stage
@@ -38,15 +37,15 @@ impl GuestWarden {
         self.control.send(ToHome::AreYouThere, Bytes::new());
     }
 
-    /// The family was held, and goes on.
+    /// Resumes a family that was paused because home was unreachable.
     pub(super) fn release(&mut self) {
-        tracing::info!("home is back: the family goes on");
+        tracing::info!("the home node is reachable again; resuming the family");
         if let Stage::Living(family) = &mut self.stage {
             family.guest.thaw();
         }
     }
 
-    /// Has the family stand still if home is out of reach, as soon as it can.
+    /// Pauses the family if home is unreachable and the family can be frozen now.
     pub(super) fn hold_if_due(&mut self) {
         let Stage::Living(family) = &self.stage else { return };
         if !self.decisions.is_hold_due() || family.guest.is_freezing() || family.guest.is_busy() {
@@ -55,32 +54,33 @@ impl GuestWarden {
         match self.freeze(false) {
             Ok(()) => self.decide(GuestEvent::Holds, None),
             Err(reason) => {
-                tracing::warn!(%reason, "the family does not stand still");
+                tracing::warn!(%reason, "cannot pause the family");
                 self.go_on();
             }
         }
     }
 }
 
-/// Tells the agent why this warden has ended: with its socket there it would take it for killed.
+/// Writes a marker file that tells the agent that the lease expired. Otherwise the leftover socket would look like a
+/// killed warden.
 pub(super) fn leave_word(control: &Path) {
     let word = control.with_extension(UNHEARD_FILE);
     if let Err(error) = std::fs::write(&word, "") {
-        tracing::warn!(path = %word.display(), %error, "the end of this family will look like another one");
+        tracing::warn!(path = %word.display(), %error, "cannot write the lease expiry marker; the agent will report a wrong cause for this family's exit");
     }
 }
 
-/// What the log and the agent hear of an end; nothing of one that home wants.
+/// Returns the exit reason for the log and the agent, or `None` if home requested the exit.
 pub(super) fn reason(end: End) -> Option<&'static str> {
     match end {
         End::Told => None,
         End::Unheard => Some(UNHEARD),
-        End::Forsaken => Some("home is out of reach, and the family has never run here"),
-        End::Orphaned => Some("the home warden is gone"),
+        End::Forsaken => Some("the home node is unreachable, and the family had not started on this guest yet"),
+        End::Orphaned => Some("the connection to the home warden was closed"),
     }
 }
 
-pub(super) const UNHEARD: &str = "home has not answered for the whole lease";
+pub(super) const UNHEARD: &str = "the lease expired: the home node has not responded";
 
-/// Longer than any lease.
+/// An upper bound that is longer than any lease.
 pub(super) const LEASE_MAX: Duration = Duration::from_secs(7 * 86_400);

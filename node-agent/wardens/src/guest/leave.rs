@@ -1,4 +1,4 @@
-//! Stopping the family, and sending it to where it goes next.
+//! Freezes the family at a guest and sends it to its next location.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -22,13 +22,14 @@ use crate::common::{describe, done};
 use crate::decide::pursuit::{self, FREEZE_LIMIT, Pursuit, Standing};
 
 impl GuestWarden {
-    /// Home wants this as soon as nothing stands in the way.
+    /// Queues a step that home requested, to be performed once the family is ready.
     pub(super) fn want(&mut self, wanted: Wanted) {
         self.wanted = Some(wanted);
         self.wanted_since = Instant::now();
     }
 
-    /// Does what home has asked for, as soon as nothing stands in the way; whatever does ends with an event.
+    /// Advances the pending step if the family is ready. Whatever blocks it ends with an event, after which this is
+    /// called again.
     pub(super) fn pursue(&mut self) {
         let Some(wanted) = self.wanted else { return };
         let done = match wanted {
@@ -40,7 +41,7 @@ impl GuestWarden {
                 self.wanted = None;
                 self.did(wanted.ask(), None);
             }
-            // The memory is on its way.
+            // The memory is being sent, and the reply follows when that completes.
             (Ok(Pursuit::Done), Wanted::Take { .. }) => self.wanted = None,
             (Ok(_), _) => {}
             (Err(reason), Wanted::Stop { .. }) => {
@@ -63,7 +64,7 @@ impl GuestWarden {
             is_frozen: family.guest.is_frozen(),
             is_freezing: family.guest.is_freezing(),
             is_busy: family.guest.is_busy(),
-            // The process has neither its former body nor the next one.
+            // During an `execve` the process has neither its old body nor its new one.
             is_between_programs: !family.vessels.is_empty() || !self.orders.is_empty(),
             transfers: family.guest.transfers(),
         };
@@ -88,13 +89,13 @@ impl GuestWarden {
     fn pursue_taking(&mut self, ask: Ask, transfer: u64) -> Result<Pursuit, String> {
         let Stage::Living(family) = &mut self.stage else { return Err(NO_FAMILY.to_owned()) };
         if !family.guest.is_frozen() {
-            return Err("the family does not stand still".to_owned());
+            return Err("cannot capture the family because it is not frozen".to_owned());
         }
         let to_home = family.receiver == Receiver::Deputy;
         let next = pursuit::take(family.guest.is_ending(), to_home, to_home && family.guest.settle_all());
         match next {
             Pursuit::Done => self.send_rest(ask, transfer)?,
-            _ => tracing::debug!(calls = ?family.guest.unsettled(), "home has yet to answer"),
+            _ => tracing::debug!(calls = ?family.guest.unsettled(), "waiting for the home node to complete pending calls"),
         }
         Ok(next)
     }
@@ -116,7 +117,7 @@ impl GuestWarden {
         let copied = match rounds {
             true => {
                 let mut sources = sources(family)?;
-                // Two that looked at the same memory would each take signs away from the other.
+                // Two trackers on the same address space would clear each other's dirty bits.
                 sources.retain(|source| {
                     family.guest.processes().get(&source.pid).is_some_and(|process| !process.borrows_memory)
                 });
@@ -145,13 +146,14 @@ impl GuestWarden {
         }
     }
 
-    /// Has every thread stop, which they tell one by one. After an error the family is to go on.
+    /// Tells every thread to stop; the stops arrive as separate events. After an error the caller must resume the
+    /// family.
     pub(super) fn freeze(&mut self, to_home: bool) -> Result<(), String> {
         let Stage::Living(family) = &mut self.stage else { return Err(NO_FAMILY.to_owned()) };
         family.guest.freeze(to_home).map_err(describe)
     }
 
-    /// The family goes on here.
+    /// Cancels any outgoing migration and resumes the family here.
     pub(super) fn go_on(&mut self) {
         self.wanted = None;
         self.sending = None;
@@ -162,14 +164,14 @@ impl GuestWarden {
         }
     }
 
-    /// Captures the family and starts to send the rest of its memory. Nothing waits for that here: its receiver may be
-    /// gone, and home may then want the family to go on.
+    /// Captures the family and starts sending its remaining memory. It does not wait for the transfer, because the
+    /// receiver may be gone and home may then ask the family to resume.
     fn send_rest(&mut self, ask: Ask, transfer: u64) -> Result<(), String> {
         let waiter = Rc::clone(&self.waiter);
         let Stage::Living(family) = &mut self.stage else { return Err(NO_FAMILY.to_owned()) };
         if family.guest.processes().is_empty() && !family.init.shared().numbers().is_empty() {
-            // Home fetches what outlives it.
-            return Err("the family has ended".to_owned());
+            // Home fetches the shared memory that outlives the family separately.
+            return Err("all processes of the family have exited".to_owned());
         }
         let mut memory = Vec::new();
         for source in sources(family)? {
@@ -193,7 +195,7 @@ impl GuestWarden {
         Ok(())
     }
 
-    /// The memory is sent, or cannot be.
+    /// Handles the completion or failure of the final memory transfer.
     pub(super) fn sent(&mut self, transfer: u64, sent: Result<Rest, String>) {
         let taken = self.sending.take_if(|(_, sending, _)| *sending == transfer);
         let Some((ask, _, family)) = taken else { return };
@@ -205,7 +207,7 @@ impl GuestWarden {
     }
 }
 
-/// Every process of the family, as the pages thread sees it.
+/// Describes every process of the family for the pages thread.
 fn sources(family: &Family) -> Result<Vec<Source>, String> {
     let mut sources = Vec::new();
     for (pid, process) in family.guest.processes() {
@@ -223,7 +225,7 @@ fn sources(family: &Family) -> Result<Vec<Source>, String> {
     Ok(sources)
 }
 
-/// Whatever a frozen family has mapped meanwhile that cannot move.
+/// Fails if the frozen family has created a mapping that cannot be migrated.
 fn ties(family: &Family) -> Result<(), String> {
     for (pid, process) in family.guest.processes() {
         let read = layout::read(process.outer, &process.side(family.foothold));
@@ -245,7 +247,7 @@ fn capture_body(
     waiter: &Waiter,
 ) -> Result<ProcessImage, String> {
     let foothold = family.foothold;
-    let mut frozen = family.guest.take_threads(pid).ok_or("a process without threads")?;
+    let mut frozen = family.guest.take_threads(pid).ok_or("cannot capture a process that has no threads")?;
     let access = Access::Trap { code: foothold.code(), scratch: foothold.scratch() };
     let seen = capture(&mut frozen, layout, access, waiter);
     family.guest.return_threads(frozen);
@@ -254,4 +256,4 @@ fn capture_body(
     Ok(seen)
 }
 
-const NO_FAMILY: &str = "no family";
+const NO_FAMILY: &str = "no process family is running on this guest";

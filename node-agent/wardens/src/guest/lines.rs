@@ -1,4 +1,4 @@
-//! Streams and descriptors of the family, each turned into events.
+//! Turns the family's call streams, seccomp listener and page fault descriptors into events.
 
 use std::cell::RefCell;
 use std::os::fd::{AsFd, OwnedFd};
@@ -60,7 +60,7 @@ impl GuestWarden {
         }
     }
 
-    /// Ends the stream of a thread that is gone, once its last words are sent.
+    /// Closes the stream of an exited thread after its queued messages have been sent.
     pub(super) fn hang_up(&mut self, tid: u32) {
         if let Some(stream) = self.calls.remove(&tid) {
             let mut stream = stream.borrow_mut();
@@ -71,7 +71,7 @@ impl GuestWarden {
 
     pub(super) fn listen(&self, listener: Rc<OwnedFd>) {
         let (events, backlog) = (self.events.clone(), Arc::clone(&self.backlog));
-        // A call that nobody has taken yet waits in the kernel, and its thread with it.
+        // Backpressure: a notification that has not been received stays in the kernel, and its thread stays blocked.
         let room = {
             let backlog = Arc::clone(&backlog);
             async move || backlog.room().await
@@ -93,7 +93,7 @@ impl GuestWarden {
             }
         });
         if let Err(error) = watched {
-            tracing::error!(%error, "calls cannot be heard");
+            tracing::error!(%error, "cannot watch the seccomp listener for system calls");
         }
     }
 
@@ -106,7 +106,7 @@ impl GuestWarden {
             })
         });
         if let Err(error) = watched {
-            tracing::error!(%error, "page faults cannot be heard");
+            tracing::error!(%error, "cannot watch for page faults");
         }
     }
 
@@ -123,12 +123,12 @@ impl GuestWarden {
     }
 }
 
-/// What home offers.
+/// Reads home's offer from standard input.
 pub(super) async fn read_offer() -> Result<Offer, String> {
     let pipe = tokio::net::unix::pipe::Receiver::from_owned_fd(duplicate(&std::io::stdin())?)
         .map_err(|error| format!("standard input is not a pipe: {error}"))?;
     let offer = Reader::new(pipe).recv::<Offer>().await.map_err(describe)?;
-    offer.map(|(offer, _)| offer).ok_or_else(|| "no offer on standard input".to_owned())
+    offer.map(|(offer, _)| offer).ok_or_else(|| "standard input closed before the migration offer arrived".to_owned())
 }
 
 pub(super) async fn accept_offer(accept: Accept) -> Result<(), String> {

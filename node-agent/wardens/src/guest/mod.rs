@@ -1,4 +1,4 @@
-//! The guest warden: keeps the bodies of one family at this node.
+//! The guest warden, which supervises the bodies of one family on this node.
 
 mod build;
 mod clocks;
@@ -60,35 +60,35 @@ enum Event {
     Control(Option<(ToGuest, Load)>),
     Message(u32, Frame<ToBody>),
     Fetched(Frame<Fetched>),
-    /// Further rounds would not make the rest of this transfer smaller.
+    /// Pre-copy has finished, because further rounds would not shrink the remaining memory.
     Copied(Ask, u64, Result<Sent, String>),
-    /// All memory of this transfer is sent, or cannot be.
+    /// The final pass of this transfer has been sent, or has failed.
     Sent(u64, Result<Rest, String>),
-    /// A step that home waits for has transferred more memory.
+    /// A step that home is waiting for has transferred more memory.
     Progress,
-    /// Memory that comes needs these mappings first.
+    /// Incoming memory needs these mappings first.
     Memory(Order),
-    /// All memory of a family or of a new program is there, or cannot be.
+    /// All memory of a family or of a new program has arrived, or its transfer has failed.
     Received(Arrival, Result<Transfer, String>),
     Asked(Asked),
-    /// Home was not heard of for a while, or is again.
+    /// The link to home has gone silent or has recovered.
     Contact,
     Way(ways::WayEvent),
 }
 
-/// Whose memory has come.
+/// What an incoming memory transfer belongs to.
 enum Arrival {
-    /// With what home asks for.
+    /// A migrating family, with the request that it arrives for.
     Family(Ask, FamilyImage),
     Program {
         image: Box<ProcessImage>,
         transfer: u64,
-        /// What it must come to.
+        /// Expected digest of the image and its memory.
         digest: Digest,
     },
 }
 
-/// How far the family is.
+/// The lifecycle stage of the family at this guest.
 enum Stage {
     Empty,
     Building(Family),
@@ -100,17 +100,17 @@ struct Family {
     bulk: Bulk,
     /// Counts the memory that `bulk` sends and receives.
     progress: Arc<Progress>,
-    /// How far its clocks are ahead of this node's.
+    /// Offset of the family's clocks from this node's.
     clocks: clocks::Estimate,
     foothold: Foothold,
-    /// What its programs know, if home tells it.
+    /// Home's vDSO, which the family's programs expect, if home has sent it.
     home_vdso: Option<vdso::Image>,
     guest: Guest,
-    /// Processes without a life of their own yet.
+    /// Stub processes that have not become bodies yet, by PID.
     vessels: HashMap<u32, Vessel>,
-    /// Whose place the memory takes that is sent from here.
+    /// The kind of process that receives the memory sent from here.
     receiver: Receiver,
-    /// Not from another guest.
+    /// Whether the family came from home rather than from another guest.
     is_from_home: bool,
 }
 
@@ -118,15 +118,15 @@ struct GuestWarden {
     name: String,
     process: ProcessId,
     home_name: String,
-    /// What its programs know of home's kernel, once home has told it.
+    /// Home's vDSO, which the family's programs expect, once home has sent it.
     home_vdso: Option<vdso::Image>,
-    /// What home does for the family.
+    /// The features that home supports for this family.
     terms: Terms,
-    /// Home takes messages in parts, and reports of progress and of the family's clocks.
+    /// Whether home accepts multi-part messages and reports of progress and of the family's clocks.
     has_large_moves: bool,
-    /// For the image that home is about to send.
+    /// Supplements for the image that home is about to send.
     supplements: Vec<Facts>,
-    /// How much the family gives way to others.
+    /// The family's nice value.
     nice: u8,
     waiter: Rc<Waiter>,
     key: Arc<WardenKey>,
@@ -134,46 +134,46 @@ struct GuestWarden {
     home_key: KeyHash,
     endpoint: Rc<WardenEndpoint>,
     connection: Connection,
-    /// Once home has said for how long the family lives on without it.
+    /// Monitor of the link to home, created once home has sent the lease.
     link: Option<Link>,
     control: Outbox<ToHome>,
-    /// What home, and the family's own calls, make this warden keep.
+    /// Accounts for the memory held for messages from home and for the family's calls.
     backlog: Arc<Backlog>,
     fetches: Option<Outbox<Fetch>>,
     calls: HashMap<u32, Rc<RefCell<CallStream>>>,
     events: mpsc::UnboundedSender<Event>,
     stage: Stage,
-    /// Waits for home's clocks.
+    /// A `Prepare` request that is waiting for home's clocks.
     preparation: Option<Preparation>,
-    /// What is done with the family here.
+    /// The state machine that decides what happens to the family here.
     decisions: decide::Guest,
-    /// It ends, for this reason.
+    /// Set when the warden must exit, with the reason.
     end: Option<End>,
-    /// What goes with the answers to home.
+    /// Data for replies to home, kept in case they must be resent.
     words: Words,
-    /// What home has asked for and something still stands in the way of.
+    /// A step that home requested and that the family is not ready for yet.
     wanted: Option<Wanted>,
-    /// Since when.
+    /// When the pending step was requested, or when its freeze began.
     wanted_since: Instant,
-    /// Refused calls that home was told of, and when.
+    /// The number of refused calls last reported to home, and the time of that report.
     refused_told: (u64, Instant),
-    /// What the family may take of this node.
+    /// The cgroups that limit the family's resources on this node.
     groups: Groups,
-    /// Processes of it that were killed for want of memory, as home was told.
+    /// Number of OOM kills that have been reported to home.
     memory_kills: u64,
     alert: Alert,
     partners: ways::Partners,
-    /// The frozen family, while its memory is on the way; with the number of the transfer.
+    /// The request, transfer ID and image of the frozen family while its memory is being sent.
     sending: Option<(Ask, u64, FamilyImage)>,
-    /// Mappings to be made, in order; the first one may have to wait for the end of a former body.
+    /// Queued mapping requests. The first may have to wait for an old body to exit.
     orders: VecDeque<Order>,
-    /// The newest transfers of programs that home has given up: what still comes of them is not wanted.
+    /// The latest program transfers that home cancelled. Their remaining frames are ignored.
     given_up: VecDeque<u64>,
 }
 
-/// The stream of one thread, which opens a moment after its first message.
+/// The call stream of one thread. It opens asynchronously, shortly after the first message is queued.
 struct CallStream {
-    /// Its thread is gone; one of a new program may have its id.
+    /// Whether the thread has exited. A thread of a new program may reuse its ID.
     is_over: bool,
     open: Option<Outbox<FromBody>>,
     early: Vec<Frame<FromBody>>,
@@ -190,7 +190,7 @@ impl GuestWarden {
         })
         .map_err(|error| error.to_string())?;
         loop {
-            // What home wants may have to wait for something that does not end with an event.
+            // Poll, because a pending step may be blocked by something that produces no event.
             let is_dropping_pages = self.guest().is_some_and(|guest| guest.is_dropping_pages());
             let pause = match self.wanted {
                 Some(_) => Some(PURSUIT_PAUSE),
@@ -250,7 +250,7 @@ impl GuestWarden {
             self.lay_out();
             self.effects();
             self.hold_if_due();
-            // A freeze may find every thread at rest already, so it is looked at again behind itself.
+            // A freeze may find all threads already stopped, so check again right after starting it.
             if matches!(self.wanted, Some(Wanted::Stop { .. })) {
                 self.pursue();
             }
@@ -267,5 +267,5 @@ impl GuestWarden {
     }
 }
 
-/// Between two looks at what stands in the way of home's wish.
+/// Polling interval while a pending step or pause is blocked.
 const PURSUIT_PAUSE: Duration = Duration::from_millis(20);

@@ -1,4 +1,4 @@
-//! What home asks for, done when and as often as the [`Keeper`](migration::travel::handoff::Keeper) says.
+//! Executes home's handoff requests as directed by the [`Keeper`](migration::travel::handoff::Keeper) state machine.
 
 use bytes::Bytes;
 use machine::hurry;
@@ -17,21 +17,21 @@ use crate::fail;
 use crate::handoff::{ToGuest, ToHome};
 use crate::parts;
 
-/// What may have to wait until the family is ready for it.
+/// A requested step that may have to wait until the family is ready.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Wanted {
-    /// Every thread shall stop.
+    /// Stop every thread.
     Stop {
-        /// In which epoch.
+        /// Epoch of the request.
         epoch: Epoch,
-        /// The family comes home.
+        /// Whether the destination is home.
         to_home: bool,
     },
-    /// What is missing at the next seat shall be sent.
+    /// Send the remaining state to the destination.
     Take {
-        /// In which epoch.
+        /// Epoch of the request.
         epoch: Epoch,
-        /// Stands in every frame.
+        /// Transfer ID, included in every memory frame.
         transfer: u64,
     },
 }
@@ -45,7 +45,7 @@ impl Wanted {
     }
 }
 
-/// What goes with an answer, also when that is given again.
+/// The payloads of replies to home, kept so that the replies can be resent.
 #[derive(Default)]
 pub(super) struct Words {
     copied: Option<(u64, Sent)>,
@@ -55,9 +55,9 @@ pub(super) struct Words {
 }
 
 impl GuestWarden {
-    /// A word of home's.
+    /// Handles a message from home's control stream.
     pub(super) fn control(&mut self, message: ToGuest) {
-        tracing::debug!(step = message.name(), "from home");
+        tracing::debug!(step = message.name(), "received a control message from the home warden");
         fail::pass("guest", message.name());
         match message.ask() {
             Some(ask) => self.decide(GuestEvent::Asked(ask), Some(message)),
@@ -65,7 +65,7 @@ impl GuestWarden {
         }
     }
 
-    /// Something that is no part of the handoff.
+    /// Handles a control message that is not a handoff request.
     fn hear(&mut self, message: ToGuest) {
         match message {
             ToGuest::Facts(home) => {
@@ -87,32 +87,34 @@ impl GuestWarden {
                 self.await_memory(Arrival::Program { image, transfer, digest }, transfer);
             }
             ToGuest::End { pid, transfer } => self.end(pid, transfer),
-            // Home may say so of itself, while it hears nothing: only what it has acknowledged tells.
+            // Home may send this even though it receives nothing from here, so only its acknowledgements prove that the
+            // link works.
             ToGuest::Here => {
                 if let Some(link) = &self.link {
                     link.look();
                 }
             }
-            // The others are asks.
+            // All other messages are handoff requests.
             _ => {}
         }
     }
 
-    /// Its hands have done it, with this result if there is one.
+    /// Reports to the state machine that a step has completed, with its digest if it has one.
     pub(super) fn did(&mut self, ask: Ask, result: Option<Digest>) {
         self.decide(GuestEvent::Did(ask, result), None);
     }
 
-    /// They could not.
+    /// Reports to the state machine that a step has failed.
     pub(super) fn could_not(&mut self, ask: Ask, reason: String) {
-        tracing::error!(?ask, %reason, "a step of the handoff failed");
+        tracing::error!(?ask, %reason, "a migration step failed");
         if self.decisions.keeper().busy() == Some(ask) {
             self.words.trouble = reason;
         }
         self.decide(GuestEvent::CouldNot(ask), None);
     }
 
-    /// Something has happened, maybe with a word of home's; what follows is done.
+    /// Feeds an event to the state machine and performs the resulting actions. `message` is the request that caused the
+    /// event, if any.
     pub(super) fn decide(&mut self, event: GuestEvent, mut message: Option<ToGuest>) {
         for action in self.decisions.step(event) {
             match action {
@@ -127,7 +129,7 @@ impl GuestWarden {
                 GuestAction::Knock => self.knock(),
                 GuestAction::Hold => {
                     tracing::warn!(
-                        "home is out of reach: the family stands still until it is heard of again"
+                        "the home node is unreachable; pausing the family until it responds"
                     );
                 }
                 GuestAction::Release => self.release(),
@@ -164,11 +166,11 @@ impl GuestWarden {
                 hurry::go_as_usual();
                 if let Some(wanted) = self.wanted {
                     let standings = self.guest().map(|guest| guest.standings());
-                    tracing::warn!(?wanted, ?standings, "this could not be done");
+                    tracing::warn!(?wanted, ?standings, "the migration was aborted before this step could complete");
                 }
                 self.go_on();
             }
-            // Home does not have these done, or they end everything at once.
+            // These messages are not steps to execute, or they terminate the warden immediately.
             ToGuest::Discard { .. }
             | ToGuest::NewProgram { .. }
             | ToGuest::End { .. }
@@ -227,7 +229,7 @@ impl GuestWarden {
         self.did(ask, None);
     }
 
-    /// Sends a report that older homes do not know.
+    /// Sends a report, unless home is too old to understand it.
     pub(super) fn report(&self, message: ToHome) {
         if self.has_large_moves {
             self.control.send(message, Bytes::new());
@@ -238,7 +240,7 @@ impl GuestWarden {
         let Ask::Take(epoch) = ask else { return };
         let supplements = self.terms.supplements.then(|| ToHome::Supplements(family.supplements()));
         let messages = supplements.into_iter().chain([ToHome::Taken { epoch, digest, family, sent }]);
-        // What home cannot read would end this connection, and so the family.
+        // A message that home cannot decode would close this connection and so kill the family.
         let frames = messages.map(|message| parts::split(message, self.has_large_moves, ToHome::Part));
         match frames.collect::<Result<Vec<_>, _>>() {
             Ok(frames) => {
@@ -249,12 +251,12 @@ impl GuestWarden {
         }
     }
 
-    /// What is of no use any more once the family goes on.
+    /// Drops the captured image, which is useless once the family resumes.
     pub(super) fn forget_taken(&mut self) {
         self.words.taken = Vec::new();
     }
 
-    /// The epoch of what is here.
+    /// Returns the epoch of the family at this guest.
     pub(super) fn epoch(&self) -> Epoch {
         self.decisions.keeper().epoch().unwrap_or(Epoch(0))
     }

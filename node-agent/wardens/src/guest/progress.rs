@@ -1,4 +1,5 @@
-//! Keeps home waiting for a step for as long as that transfers memory, which home cannot see between two guests.
+//! Sends progress reports so that home does not time out a step that is still transferring memory. Home cannot observe
+//! a transfer between two guests.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The shared memory of the family: where it goes when it comes, and what becomes of it when nobody has it mapped.
+//! The family's shared memory at the guest: where incoming content is stored, and what happens to objects that are no
+//! longer mapped.
 
 use std::io;
 
@@ -13,7 +14,7 @@ use crate::handoff::{Stretch, ToHome};
 use crate::memory::Plan;
 
 impl GuestWarden {
-    /// Gives back those of these that no process has mapped.
+    /// Frees those of the given objects that no process has mapped, and reports them to home.
     pub(super) fn release_shared(&self, mut numbers: Vec<u64>) {
         let Stage::Living(family) = &self.stage else { return };
         let Some(mapped) = family.guest.mapped_memory() else { return };
@@ -21,19 +22,19 @@ impl GuestWarden {
         self.control.send(ToHome::Released(numbers), Bytes::new());
     }
 
-    /// Sends home the next stretch of one.
+    /// Sends home the next written range of a shared memory object.
     pub(super) fn read_shared(&self, memory: u64, from: u64) {
         let Stage::Living(family) = &self.stage else { return };
         match family.stretch(memory, from) {
             Ok(stretch) => self.control.send(ToHome::Shared(stretch), Bytes::new()),
-            // Home says so when it has waited in vain.
-            Err(error) => tracing::error!(%error, "shared memory cannot be read"),
+            // Home reports the failure when its wait times out.
+            Err(error) => tracing::error!(%error, "cannot read shared memory"),
         }
     }
 }
 
 impl Family {
-    /// Where the content of shared memory goes.
+    /// Allocates space for an incoming shared memory object and returns the target for its pages.
     pub(super) fn room_for_shared(&self, memory: u64, bytes: u64, plan: &Plan) -> io::Result<Target> {
         let all = self.init.shared();
         let place = all.make_room(memory, bytes)?;
@@ -46,8 +47,8 @@ impl Family {
         Ok(Target { memory: all.file().try_clone()?, uffd: None, staged })
     }
 
-    /// What was unmapped after it had begun to travel from home has stayed there. Home would not take it back, and whoever
-    /// maps it again must not find this copy.
+    /// Frees objects that were unmapped after their transfer from home began, and that therefore stayed at home. Home
+    /// would not take this copy back, and a process that maps the object again must not see it.
     pub(super) fn forget_what_stayed(&self, image: &FamilyImage) -> Result<(), String> {
         let vmas = || image.processes.iter().flat_map(|process| &process.layout.vmas);
         let is_mapped = |number| {
@@ -58,7 +59,7 @@ impl Family {
         stayed
             .all(|number| all.release(number))
             .then_some(())
-            .ok_or_else(|| "shared memory cannot be freed".to_owned())
+            .ok_or_else(|| "cannot free unused shared memory".to_owned())
     }
 
     fn stretch(&self, memory: u64, from: u64) -> io::Result<Option<Stretch>> {
@@ -72,5 +73,5 @@ impl Family {
     }
 }
 
-/// Half of what a message may have.
+/// Maximum size of one chunk: half the message size limit.
 const STRETCH_BYTES: usize = 512 << 10;

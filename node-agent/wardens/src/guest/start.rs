@@ -1,4 +1,4 @@
-//! A guest warden begins: it hears of a family, and home's warden comes.
+//! Startup of a guest warden: it reads the offer and waits for the home warden to connect.
 
 use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
@@ -27,15 +27,15 @@ use crate::parts::Assembly;
 use crate::settings::Settings;
 use crate::streams::{Outbox, read};
 
-/// Runs until the family is gone.
+/// Runs the guest warden until its family has exited or migrated away.
 ///
 /// # Errors
-/// What failed, for the warden's log.
+/// Returns the reason for an abnormal exit, for the warden's log.
 pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
     let waiter = Rc::new(Waiter::new().map_err(|error| error.to_string())?);
     let offer = lines::read_offer().await?;
     let key = Arc::new(WardenKey::generate().map_err(|error| error.to_string())?);
-    // Home's lease holds, whatever that of this node's own families is.
+    // Home's lease applies, regardless of the lease that this node uses for its own families.
     let (ports, options) = (settings.ports.clone(), for_calls(LEASE_MAX));
     let endpoint =
         WardenEndpoint::bind_with(&key, settings.ip, ports, options).map_err(|error| error.to_string())?;
@@ -44,18 +44,19 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
     let (events, inbox) = mpsc::unbounded_channel();
     let ask = events.clone();
     listen(&settings.control, move |asked| drop(ask.send(Event::Asked(asked))), |_| {})
-        .map_err(|error| format!("listening on {}: {error}", settings.control.display()))?;
+        .map_err(|error| format!("cannot listen on {}: {error}", settings.control.display()))?;
     lines::accept_offer(Accept { addr: endpoint.local_addr(), key: key.hash() }).await?;
     let joined = tokio::time::timeout(HOME_LIMIT, async {
-        // QUIC lets whoever has dialled change its address. Home is followed.
+        // Connect back to home. QUIC lets only the client change its address, and the endpoint follows changes of
+        // home's.
         let knock = endpoint.accept().await?;
         let dialled = endpoint.connect(knock.remote_address(), offer.home_key).await;
-        let connection = dialled.inspect_err(|error| tracing::warn!(%error, "home is not reached")).ok()?;
+        let connection = dialled.inspect_err(|error| tracing::warn!(%error, "cannot connect to the home warden")).ok()?;
         endpoint.follow(&connection);
         let (channel, sender, receiver) = connection.accept().await?;
         (channel == Channel::Control).then_some((connection, sender, receiver))
     });
-    let (connection, sender, receiver) = joined.await.ok().flatten().ok_or("the home warden did not come")?;
+    let (connection, sender, receiver) = joined.await.ok().flatten().ok_or("the home warden did not connect in time")?;
     let control = events.clone();
     let backlog = Backlog::of(&connection);
     let kept = backlog.stream();
@@ -111,16 +112,16 @@ pub(crate) async fn run(settings: &Settings) -> Result<(), String> {
     let ended = warden.serve(inbox).await;
     warden.publish_cpu_time();
     if ended.as_ref().is_err_and(|reason| reason == UNHEARD) {
-        // Home may not hear of it from here, but this node's agent may reach its agent.
+        // Home is unreachable from here, but this node's agent may still reach home's agent.
         leave_word(&settings.control);
     } else {
         let _ = std::fs::remove_file(&settings.control);
     }
-    // First the bodies end, then home learns at once that they have.
+    // Kill the bodies first, then close the connection so that home learns of it immediately.
     drop(warden);
     endpoint.close().await;
     ended
 }
 
-/// From the accept to the home warden's connection.
+/// Timeout from accepting the offer until the home warden has connected.
 const HOME_LIMIT: Duration = Duration::from_secs(10);

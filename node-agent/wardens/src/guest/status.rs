@@ -1,4 +1,4 @@
-//! What the guest's agent is told.
+//! Serves the requests of the guest's agent.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -26,9 +26,9 @@ impl GuestWarden {
             }
             ToWarden::PeerGone { .. } | ToWarden::NodeGone { .. } => FromWarden::Status(self.status()),
             ToWarden::Partners => FromWarden::Partners(self.round_trips_per_s()),
-            _ => FromWarden::Failed { reason: "only a home warden moves a family".into(), goes_on: true },
+            _ => FromWarden::Failed { reason: "only a home warden can migrate a family".into(), goes_on: true },
         };
-        // An agent that has hung up does not want to know.
+        // Ignore the error if the agent has disconnected.
         let _ = asked.answers.send(answer);
     }
 
@@ -45,12 +45,12 @@ impl GuestWarden {
         }
     }
 
-    /// Why the family must end here, if the agent has heard so.
+    /// Returns why the family must be killed, if the agent's notification implies that.
     pub(super) fn news(&self, word: &ToWarden) -> Option<&'static str> {
         match word {
             ToWarden::PeerGone { key } if *key == self.home_key => Some("the home warden was killed"),
             ToWarden::NodeGone { node } if *node == self.home_name => {
-                Some("home has restarted, and knows nothing of this family")
+                Some("the home node has restarted and no longer knows this family")
             }
             _ => None,
         }

@@ -1,4 +1,4 @@
-//! The hands of [`ipc_home::ways`] at a guest: connections to other guest wardens, and a timer.
+//! The guest's driver for [`ipc_home::ways`]: connections to other guest wardens, and a timer.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -28,23 +28,23 @@ use crate::streams::{Frame, Outbox, read};
 pub(super) enum WayEvent {
     Due,
     Met(KeyHash, Box<Meeting>),
-    /// By the connection of this number; `None` at its end.
+    /// A frame from the connection with this number, or `None` when it closes.
     Heard(KeyHash, u64, Option<Frame<Vec<Note>>>),
 }
 
 type Meeting = (Connection, FrameSender, FrameReceiver);
 
-/// The guest wardens at the other ends.
+/// Connections to the guest wardens at the other ends of direct channels.
 #[derive(Default)]
 pub(super) struct Partners {
     links: HashMap<KeyHash, Link>,
     connections: u64,
-    /// By the agent, for the traffic with them.
+    /// When the agent last queried the traffic statistics.
     pub(super) asked_at: Option<Instant>,
-    /// While there is a link, with the task that accepts.
+    /// The endpoint and its accept task. They exist only while there is a link.
     endpoint: Option<(Rc<WardenEndpoint>, JoinSet<()>)>,
     timer: JoinSet<()>,
-    /// When it ends.
+    /// When the timer expires.
     due: Option<Instant>,
 }
 
@@ -56,7 +56,7 @@ enum Link {
 impl Partners {
     fn hang_up(&mut self, key: KeyHash) {
         if let Some(Link::Made { connection, .. }) = self.links.remove(&key) {
-            connection.close(CODE_DONE, "no way is left");
+            connection.close(CODE_DONE, "no direct channel uses this connection any more");
         }
         self.endpoint.iter().for_each(|(endpoint, _)| endpoint.disallow(key));
         self.endpoint.take_if(|_| self.links.is_empty());
@@ -64,7 +64,8 @@ impl Partners {
 }
 
 impl GuestWarden {
-    /// Takes in a call, and those that follow it at once while ways answer them: what they write leaves in one frame.
+    /// Handles a trapped call, plus any that follow immediately and are served by direct channels, so that their writes
+    /// share one frame.
     pub(super) fn answer_calls(&mut self, first: Notification) {
         if let Some(guest) = self.guest() {
             guest.notified(first);
@@ -101,7 +102,7 @@ impl GuestWarden {
         }
     }
 
-    /// Does all that the ways have for this warden.
+    /// Performs all pending actions of the direct channels and rearms their timer.
     pub(super) fn tend_ways(&mut self) {
         let Some(guest) = self.guest() else { return };
         let due = guest.proceed(Instant::now());
@@ -130,15 +131,16 @@ impl GuestWarden {
         }
     }
 
-    /// One of its own: the endpoint for calls takes whatever comes from a new address for home's. Without it the way is never opened.
+    /// Returns the endpoint for direct channels, creating it if needed. Without it no channel opens. It is separate
+    /// because the call endpoint treats any new address as home's.
     fn endpoint_for_ways(&mut self) -> Option<Rc<WardenEndpoint>> {
         if self.partners.endpoint.is_none() {
             let options = Options { profile: Profile::Bulk, ..for_calls(SILENCE_MAX) };
-            // These ports count towards no user's share, so they may take only the last fifth of a large range.
+            // These UDP ports count towards no user's quota, so they are limited to the last fifth of a large range.
             let (all, last) = (&self.settings.ports, *self.settings.ports.end());
             let first = all.clone().nth_back((all.len() / 5).max(UDP_PORTS_MIN) - 1).unwrap_or(*all.start());
             let bound = WardenEndpoint::bind_with(&self.key, self.settings.ip, first..=last, options);
-            let endpoint = Rc::new(bound.inspect_err(|error| tracing::debug!(%error, "no direct way")).ok()?);
+            let endpoint = Rc::new(bound.inspect_err(|error| tracing::debug!(%error, "cannot bind a UDP port for direct channels")).ok()?);
             let (mut accepting, at, events) = (JoinSet::new(), Rc::clone(&endpoint), self.events.clone());
             accepting.spawn_local(async move {
                 while let Some(connection) = at.accept().await {
@@ -174,7 +176,7 @@ impl GuestWarden {
         };
         let (mut dialling, events) = (JoinSet::new(), self.events.clone());
         dialling.spawn_local(async move {
-            // The other side opens the stream: only that tells that it has taken our key.
+            // Wait for the peer to open the stream, since only that proves that it accepted our key.
             if let Ok(connection) = endpoint.connect(addr, key).await
                 && let Some((_, sender, receiver)) = connection.accept().await
             {
@@ -186,13 +188,14 @@ impl GuestWarden {
 
     fn met(&mut self, key: KeyHash, (connection, sender, receiver): Meeting) {
         let Some(link @ Link::Wanted { .. }) = self.partners.links.get_mut(&key) else {
-            return connection.close(CODE_DONE, "no way is wanted");
+            return connection.close(CODE_DONE, "no direct channel is waiting for this connection");
         };
         self.partners.connections += 1;
         let (number, events, backlog) =
             (self.partners.connections, self.events.clone(), Backlog::of(&connection));
         backlog.limit(Ways::MAX);
-        // Counted apart: two that write much to each other would both stop reading.
+        // Use separate backlogs for the two directions, or two peers that write heavily to each other would both stop
+        // reading.
         read(receiver, backlog.stream(), move |frame| {
             drop(events.send(Event::Way(WayEvent::Heard(key, number, frame))))
         });
@@ -211,11 +214,11 @@ fn next_call(listener: &OwnedFd) -> Option<Notification> {
 
 const NEXT_CALL_WITHIN: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000 };
 
-/// For so long nothing else is done.
+/// Maximum duration of a burst, during which no other event is handled.
 const BURST_MAX: Duration = Duration::from_micros(400);
 
-/// Of a connection. Its ways are folded long before.
+/// Idle timeout of a connection. Its channels fall back long before it expires.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Direct ways may use so many UDP ports of any range.
+/// Minimum number of UDP ports that direct channels may use, however small the range.
 const UDP_PORTS_MIN: usize = 64;

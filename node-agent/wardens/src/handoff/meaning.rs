@@ -1,11 +1,11 @@
-//! What each word of the handoff asks for or answers, and its name.
+//! Maps control messages to handoff requests and replies, and to their names.
 
 use migration::travel::handoff::{Answer, Ask};
 
 use super::{ToGuest, ToHome};
 
 impl ToGuest {
-    /// The deed that is asked for, if one is.
+    /// Returns the handoff request that this message carries, if any.
     #[must_use]
     pub(crate) fn ask(&self) -> Option<Ask> {
         match *self {
@@ -30,7 +30,7 @@ impl ToGuest {
         }
     }
 
-    /// Its name, for logs and tests.
+    /// Returns the message's name, for logs and failpoints.
     #[must_use]
     pub(crate) fn name(&self) -> &'static str {
         match self {
@@ -50,7 +50,7 @@ impl ToGuest {
 }
 
 impl ToHome {
-    /// Its name, for logs and tests.
+    /// Returns the message's name, for logs and failpoints.
     #[must_use]
     pub(crate) fn name(&self) -> &'static str {
         match self {
@@ -74,7 +74,7 @@ impl ToHome {
         }
     }
 
-    /// What is answered, if something is.
+    /// Returns the handoff reply that this message carries, if any.
     #[must_use]
     pub(crate) fn answer(&self) -> Option<Answer> {
         match *self {

@@ -1,4 +1,4 @@
-//! What agents ask of a home warden, one thing after the other.
+//! Serves agents' long-running requests to a home warden, one at a time.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,11 +30,11 @@ impl HomeWarden {
                 let moved = self.relocate(Some((node, accept))).await;
                 moved.map_or_else(|reason| self.failure(reason), FromWarden::Moved)
             }
-            // It has come by itself while the order was on its way.
+            // The family came home by itself while the request was in flight.
             ToWarden::Recall if !self.is_away() && self.has_come_by_itself() => FromWarden::Moved(
                 self.report(&self.settings.node_name, Instant::now(), Duration::ZERO, Sent::default()),
             ),
-            ToWarden::Recall if !self.is_away() => self.failure("the family is at home".to_owned()),
+            ToWarden::Recall if !self.is_away() => self.failure("the family is already at home".to_owned()),
             ToWarden::Recall if self.deputy.as_ref().is_some_and(Deputy::is_confined) => {
                 FromWarden::Refused(vec![CONFINED.into()])
             }
@@ -48,12 +48,12 @@ impl HomeWarden {
             },
             news => self.hear_news(&news),
         };
-        // An agent that has hung up does not want to know.
+        // Ignore the error if the agent has disconnected.
         let _ = answers.send(answer);
     }
 
-    /// Tells once a second how far a move is, until the result is dropped: much memory takes its time, and whoever waits has to
-    /// know that this warden lives.
+    /// Reports progress once a second until the result is dropped. Large transfers take time, and the agent needs to
+    /// know that this warden is alive.
     fn tell_progress(&self, answers: &mpsc::UnboundedSender<FromWarden>) -> JoinSet<()> {
         self.progress.begin();
         let (progress, answers) = (Arc::clone(&self.progress), answers.clone());
@@ -62,7 +62,7 @@ impl HomeWarden {
             loop {
                 sleep(TELL_EVERY).await;
                 let (round, bytes) = progress.get();
-                // An agent that has hung up does not want to know.
+                // Ignore the error if the agent has disconnected.
                 let _ = answers.send(FromWarden::Progress { round, bytes });
             }
         });
@@ -70,11 +70,11 @@ impl HomeWarden {
     }
 }
 
-/// Connections of agents.
+/// Tracks the agents that are connected to this warden.
 #[derive(Debug, Default)]
 pub(super) struct Visitors {
     present: usize,
-    /// Somebody has been here. The agent that starts a warden comes first.
+    /// Whether any agent has connected yet. The first is the agent that started this warden.
     had_one: bool,
 }
 
@@ -86,13 +86,13 @@ impl Visitors {
         }
     }
 
-    /// With nobody left who asks, a warden whose family is plain at home is not needed.
+    /// Returns whether all agents have disconnected. A warden whose family is at home is then no longer needed.
     pub(super) fn have_left(&self) -> bool {
         self.had_one && self.present == 0
     }
 }
 
-/// Between two words about a move that is under way.
+/// Interval between progress reports during a migration.
 const TELL_EVERY: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
 //! Keeps two wardens from migrating the same process, which happens when two members of a family are named at once.
 //!
-//! Both would track its writes by the same bits of its page tables, and each would miss the writes that the other has seen.
-//! A claim is a lock on `/proc/PID/mem`: it ends with its warden, and no other user can take it.
+//! Both would track its writes through the same page table bits, and each would miss the writes that the other has
+//! seen. A claim is a lock on `/proc/PID/mem`: it is released when its warden exits, and no other user can take it.
 
 use std::fmt;
 use std::fs::{File, TryLockError};
 
-/// Claims on processes, until this is dropped.
+/// Claims on a set of processes, held until this is dropped.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     _locks: Vec<File>,
@@ -18,13 +18,13 @@ pub(super) struct Busy(u32);
 
 impl fmt::Display for Busy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "busy: another move is taking process {} and all that share memory with it", self.0)
+        write!(f, "busy: another move is already migrating process {} and the processes that share memory with it", self.0)
     }
 }
 
 /// Claims all of these processes or none.
 pub(super) fn take(pids: &[u32]) -> Result<Claims, Busy> {
-    // In the same order everywhere, so that one of two wardens gets all.
+    // Lock in PID order, so that one of two competing wardens gets all the locks.
     let mut pids = pids.to_vec();
     pids.sort_unstable();
     let locks = pids.into_iter().filter_map(|pid| lock(pid, File::try_lock).transpose());
@@ -36,7 +36,7 @@ pub(super) fn check(pids: &[u32]) -> Result<(), Busy> {
     pids.iter().try_for_each(|pid| lock(*pid, File::try_lock_shared).map(drop))
 }
 
-/// Returns `None` for a process that has ended.
+/// Locks one process. Returns `None` if it has exited.
 fn lock(pid: u32, try_lock: fn(&File) -> Result<(), TryLockError>) -> Result<Option<File>, Busy> {
     let Ok(file) = File::open(format!("/proc/{pid}/mem")) else { return Ok(None) };
     match try_lock(&file) {

@@ -1,4 +1,4 @@
-//! The end of a family whose body is gone.
+//! Terminates a family whose body has been lost, and reports the loss.
 
 use ipc_home::deputy::Deputy;
 use machine::config::{KNOWN_LOST_FILE, LOST_FILE};
@@ -12,47 +12,48 @@ use super::{HomeWarden, guests::Guest};
 use crate::common::write_whole;
 
 impl HomeWarden {
-    /// A guest warden was killed, as its agent has seen: the same as the end of its control stream.
+    /// Handles an agent's report that a guest warden was killed, in the same way as the end of its control stream.
     pub(super) fn lose(&mut self, key: KeyHash) {
         if let Some(number) = self.guests.with_key(key) {
             self.guests.told_dead = number;
-            // The receiver is this warden.
+            // Sending cannot fail, because this warden owns the receiver.
             let _ = self.events.send(Event::Control(number, None));
         }
     }
 
-    /// A node has restarted: whatever guest wardens were there are gone.
+    /// Handles the restart of a node, which has killed all guest wardens on it.
     pub(super) fn lose_node(&mut self, node: &str) {
         for guest in self.guests.iter().filter(|guest| guest.node == node) {
-            // The receiver is this warden.
+            // Sending cannot fail, because this warden owns the receiver.
             let _ = self.events.send(Event::Control(guest.number, None));
         }
     }
 
-    /// Lets every process of the family end with the status that says so, and returns the reason.
+    /// Makes every process of the family exit with the `JOB_LOST` status, and returns the reason.
     pub(super) async fn end_family(&mut self) -> String {
         let reason = self.reason_of_loss();
         self.leave_word(&reason);
         let Some(deputy) = &mut self.deputy else { return reason };
         deputy.end_all(JOB_LOST);
         let deadline = tokio::time::Instant::now() + END_LIMIT;
-        // Were the warden to end before them, they would be killed with it.
+        // Wait for them, because they would be killed instead if the warden exited first.
         let is_over = |home: &mut HomeWarden| home.deputy.as_ref().is_none_or(Deputy::is_empty).then_some(());
         match self.until(deadline, is_over).await {
             Ok(Some(())) => reason,
-            _ => format!("{reason}; not every process has ended by itself"),
+            _ => format!("{reason}; some processes did not exit in time"),
         }
     }
 
-    /// Leaves the reason for whoever waits for the program, and for an agent that does not know it, maybe only the next one.
+    /// Writes the reason to disk, for the process that waits for the program and for the agent, which may only start
+    /// later.
     fn leave_word(&self, reason: &str) {
-        // Without deputies it was the program at home that has ended.
+        // Without deputies, it was the program at home that exited, so there is no loss to report.
         if self.deputy.is_none() {
             return;
         }
         let is_known = self.present().is_some_and(|guest| guest.number == self.guests.told_dead);
         let kind = if is_known { KNOWN_LOST_FILE } else { LOST_FILE };
-        let text = format!("{reason}; it has ended with status {JOB_LOST}");
+        let text = format!("{reason}; the process has ended with status {JOB_LOST}");
         self.leave(kind, &text);
         let Some(wardens) = self.settings.control.parent() else { return };
         let lost: Vec<_> = self
@@ -68,10 +69,10 @@ impl HomeWarden {
         }
     }
 
-    /// The guest's kernel has killed a process of the family, which ends here as it has there.
+    /// Records that the guest's OOM killer has killed a process of the family. Its deputy dies from the same signal.
     pub(super) fn out_of_memory(&self, number: u64) {
         if let Some(Guest { node, .. }) = self.present().filter(|guest| guest.number == number) {
-            let text = format!("out of memory on {node}, whose kernel has killed a process of it (signal 9)");
+            let text = format!("out of memory on {node}, whose kernel has killed one of the program's processes (signal 9)");
             self.leave(LOST_FILE, &text);
         }
     }
@@ -79,7 +80,7 @@ impl HomeWarden {
     pub(super) fn leave(&self, kind: &str, text: &str) {
         let word = self.settings.control.with_extension(kind);
         if let Err(error) = write_whole(&word, text) {
-            tracing::warn!(path = %word.display(), %error, "nobody will be told of the end of this family");
+            tracing::warn!(path = %word.display(), %error, "cannot write the report on why this family was terminated");
         }
     }
 
@@ -91,18 +92,19 @@ impl HomeWarden {
                 if *number == self.guests.given_up || connection.end() == Some(Closed::TimedOut) =>
             {
                 let lease = self.lease().as_secs();
-                format!("no sign of life from {node} for {lease} s, the time after which the body ends there")
+                format!("no sign of life from {node} for {lease} s, so its lease has expired and the process \
+                 is killed there")
             }
-            _ => "the guest warden is gone, and the body with it".to_owned(),
+            _ => "the guest warden has exited, which killed the migrated process".to_owned(),
         };
         match present {
-            Some(Guest { node, .. }) => format!("lost with {node} after {} calls: {why}", grouped(calls)),
+            Some(Guest { node, .. }) => format!("lost with {node} after {} calls forwarded to the home node: {why}", grouped(calls)),
             None => why,
         }
     }
 }
 
-/// A number as one reads it: 381,204.
+/// Formats a number with thousands separators, such as 381,204.
 fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let ahead = digits.len() % 3;
@@ -112,7 +114,7 @@ fn grouped(number: u64) -> String {
     groups.join(",")
 }
 
-/// For processes that have nothing left to do.
+/// How long to wait for the deputies to exit.
 const END_LIMIT: std::time::Duration = std::time::Duration::from_secs(2);
 
 #[cfg(test)]

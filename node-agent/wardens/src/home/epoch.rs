@@ -1,4 +1,4 @@
-//! The record of the epochs that may be in use, which outlives the warden.
+//! The on-disk record of the epochs that may be in use. It outlives the warden.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::decide::HomeEvent;
 use crate::fail;
 
 impl HomeWarden {
-    /// Records that every epoch up to this one may be in use: without it the next warden would grant them again.
+    /// Records that every epoch up to this one may be in use, so that a later warden does not grant them again.
     pub(super) fn record(&mut self, up_to: Epoch) -> HomeEvent {
         match self.note(Record { up_to, ..self.record }) {
             Ok(()) => {
@@ -20,7 +20,7 @@ impl HomeWarden {
             }
             Err(error) => {
                 self.trouble(format!(
-                    "recording the next epochs beside {}: {error}",
+                    "cannot write the epoch file next to {}: {error}",
                     self.settings.control.display()
                 ));
                 HomeEvent::NotRecorded
@@ -28,7 +28,7 @@ impl HomeWarden {
         }
     }
 
-    /// Writes that this epoch counts, for whoever looks.
+    /// Records the committed epoch. This is only informational.
     pub(super) fn note_commit(&mut self, epoch: Epoch) -> io::Result<()> {
         self.note(Record { committed: epoch, ..self.record })
     }
@@ -41,17 +41,17 @@ impl HomeWarden {
     }
 }
 
-/// What lies on disk.
+/// The content of the epoch file.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Record {
     /// The epoch of the last move that was committed.
     committed: Epoch,
-    /// No later epoch than this was ever used.
+    /// Upper bound on every epoch that has been used.
     pub(super) up_to: Epoch,
 }
 
 impl Record {
-    /// As a former home warden of this process has left it.
+    /// Reads the record that an earlier home warden of this process left, or returns zeros.
     pub(super) fn read(control: &Path) -> Record {
         let text = std::fs::read_to_string(control.with_extension(EPOCH_FILE)).unwrap_or_default();
         let mut numbers = text.split_whitespace().map(|number| Epoch(number.parse().unwrap_or(0)));
@@ -60,5 +60,5 @@ impl Record {
     }
 }
 
-/// Beside the socket, a file with the two numbers of [`Record`].
+/// Extension of the file next to the control socket that holds the two numbers of [`EpochRecord`].
 const EPOCH_FILE: &str = "epoch";

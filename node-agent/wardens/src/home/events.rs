@@ -1,4 +1,4 @@
-//! What happens to a home warden, and what it can do about it at once.
+//! The home warden's events, and the handlers that complete without waiting.
 
 use std::rc::Rc;
 
@@ -26,30 +26,30 @@ use crate::streams::{Frame, Outbox};
 
 pub(super) enum Event {
     Children,
-    /// By a body thread.
+    /// A body thread has opened its call stream.
     Attached(Line, Outbox<ToBody>),
     Message(Line, Frame<FromBody>),
-    /// Counts as kept with its answer.
+    /// A request for file pages. The charge covers the reply.
     Fetch(Fetch, Rc<Outbox<Fetched>>, Load),
-    /// By the guest warden of this number.
+    /// A control message from the guest warden with this number, or `None` when its stream closes.
     Control(u64, Option<(ToHome, Load)>),
-    /// How the guest warden of this number has answered lately.
+    /// The link state of the guest warden with this number.
     Contact(u64, Contact),
     Asked(Asked),
     Visit(Visit),
-    /// Pages that come home need these mappings first.
+    /// Pages that are migrating home need these mappings first.
     Memory(Order),
-    /// Of a file that is kept as it is.
+    /// A process wants to write a mapped file that the warden holds a file lease on.
     Writer,
-    /// Of shared memory by its name.
+    /// A process is opening the family's named shared memory.
     Opening,
-    /// The family still needs home for this, since its last return failed.
+    /// Time to retry a recall with this cause, after the last attempt failed.
     Summons(Cause),
     Way(WayEvent),
 }
 
 impl HomeWarden {
-    /// Everything that can be done at once.
+    /// Handles one event without waiting.
     pub(super) fn handle(&mut self, event: Event) {
         match event {
             Event::Children => self.reap(),
@@ -67,7 +67,7 @@ impl HomeWarden {
                 match files::read(pid, Run { start, pages }, self.leases()) {
                     Ok(data) => answers.send(Fetched { pid, start }, data.into()),
                     Err(error) => {
-                        tracing::error!(pid, start, %error, "a page of a file mapping cannot be read");
+                        tracing::error!(pid, start, %error, "cannot read a page of a mapped file");
                         self.look_for_unreadable(pid);
                     }
                 }
@@ -84,7 +84,7 @@ impl HomeWarden {
             Event::Writer => self.on_writer(),
             Event::Opening => self.on_opening(),
             Event::Summons(cause) if self.is_away() => self.summon_for(cause),
-            // It has come for another reason.
+            // The family has already come home for another reason.
             Event::Summons(_) => {}
             Event::Asked(asked) => self.on_asked(asked),
         }
@@ -92,7 +92,8 @@ impl HomeWarden {
         self.limit_backlogs();
     }
 
-    /// A guest warden says something: what it asks is answered, and its answers wait for whoever has asked.
+    /// Handles a control message from a guest warden. Requests are served at once, and replies are queued for the step
+    /// that awaits them.
     fn on_word(&mut self, number: u64, message: ToHome) {
         match message {
             ToHome::Refused(counts) => self.refused.update(number, counts),
@@ -100,7 +101,7 @@ impl HomeWarden {
             ToHome::Way(way, report) => self.on_report(number, way, report),
             ToHome::OutOfMemory => self.out_of_memory(number),
             ToHome::Facts(facts) => {
-                tracing::debug!(number, version = facts::version(&facts), "a guest warden");
+                tracing::debug!(number, version = facts::version(&facts), "received a guest warden's capabilities");
                 if let Some(guest) = self.guests.get_mut(number) {
                     guest.terms = facts::terms(&facts);
                     guest.takes_parts = facts::has_large_moves(&facts);
@@ -127,31 +128,31 @@ impl HomeWarden {
                 }
             }
             ToHome::AreYouThere => {
-                // Of no interest to one that has been dismissed.
+                // Ignore the error if the guest warden has been dismissed.
                 let _ = self.guests.say(number, ToGuest::Here);
             }
             ToHome::AskClocks(question) => {
                 fail::pass("home", "ask clocks");
                 match Clocks::now() {
-                    // As above.
+                    // Ignore the error if the guest warden has been dismissed.
                     Ok(clocks) => {
                         drop(
                             self.guests.say(number, ToGuest::Clocks { question, clocks: fail::skew(clocks) }),
                         );
                     }
-                    Err(error) => tracing::error!(%error, "home's clocks cannot be read"),
+                    Err(error) => tracing::error!(%error, "cannot read the home node's clocks"),
                 }
             }
             answer => {
                 let word = answer.name();
                 fail::pass("home", word);
                 if matches!(answer, ToHome::Taken { .. }) {
-                    // An image can have 64 MiB, and only the last one can still be wanted.
+                    // Keep only the latest image. Each can be 64 MiB, and older ones are obsolete.
                     self.unclaimed
                         .retain(|(guest, kept)| *guest != number || !matches!(kept, ToHome::Taken { .. }));
                 }
                 if self.unclaimed.iter().filter(|(guest, _)| *guest == number).count() >= UNCLAIMED_MAX {
-                    tracing::warn!(number, word, "a guest warden says more than it is asked");
+                    tracing::warn!(number, word, "a guest warden sent too many unsolicited replies; dropping this one");
                 } else if self.hears(number) && self.is_awaited(&answer) {
                     self.unclaimed.push_back((number, answer));
                 }
@@ -159,7 +160,7 @@ impl HomeWarden {
         }
     }
 
-    /// An agent asks: what needs time waits, unless the family is moving.
+    /// Handles an agent's request. Long-running requests are queued, or refused during a migration.
     fn on_asked(&mut self, asked: Asked) {
         let answer = match &asked.question {
             ToWarden::Prepare | ToWarden::Requirements { .. } | ToWarden::Move { .. } | ToWarden::Recall
@@ -172,11 +173,11 @@ impl HomeWarden {
             }
             question => self.hear_news(question),
         };
-        // An agent that has hung up does not want to know.
+        // Ignore the error if the agent has disconnected.
         let _ = asked.answers.send(answer);
     }
 
-    /// Takes in what an agent reports or sets, which needs no time.
+    /// Applies a notification or setting from an agent, and returns the warden's status.
     pub(super) fn hear_news(&mut self, news: &ToWarden) -> FromWarden {
         match news {
             ToWarden::PeerGone { key } => self.lose(*key),
@@ -193,7 +194,7 @@ impl HomeWarden {
         FromWarden::Status(self.status())
     }
 
-    /// Whether it may be what home waits for: of programs, only the one that is on its way.
+    /// Returns whether home may be waiting for this reply. A reply about a program must match the one being sent.
     fn is_awaited(&self, message: &ToHome) -> bool {
         match message {
             ToHome::ProgramRuns { transfer } | ToHome::ProgramFailed { transfer, .. } => {
@@ -204,8 +205,8 @@ impl HomeWarden {
     }
 }
 
-/// Of one guest warden: home waits for one answer at a time, and for a new program.
+/// Maximum number of queued replies per guest warden. Home waits for at most one step and one new program at a time.
 const UNCLAIMED_MAX: usize = 16;
 
-/// A guest asks for sixteen; more than this is a mistake.
+/// Maximum number of pages per fetch. A guest normally requests sixteen.
 pub(super) const PAGES_PER_FETCH_MAX: u32 = 256;

@@ -1,4 +1,4 @@
-//! How much memory a process would take to another node.
+//! Measures how much memory a process would take to another node.
 
 use std::io;
 
@@ -7,11 +7,11 @@ use migration::procfs;
 /// The memory of one process. Pages in swap count, since they are sent like all others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Footprint {
-    /// All of it.
+    /// Resident plus swapped memory.
     pub(super) total_bytes: u64,
-    /// The part that is neither a file's nor shared.
+    /// Anonymous private memory, including swap.
     pub(super) private_bytes: u64,
-    /// What the process has touched of the memory that it shares.
+    /// Resident shared memory that the process has touched.
     pub(super) shared_bytes: u64,
 }
 

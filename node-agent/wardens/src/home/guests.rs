@@ -1,4 +1,4 @@
-//! The guest wardens that home has to do with: where the family is, where it goes, and those that were dismissed.
+//! The guest wardens that home is connected to: the family's current guest, its destination, and dismissed ones.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -22,28 +22,28 @@ use crate::streams::Outbox;
 
 /// A guest warden that home is connected to.
 pub(super) struct Guest {
-    /// Tells one guest warden's late words from another's.
+    /// Unique number of this guest warden, which distinguishes its late messages from another's.
     pub(super) number: u64,
     pub(super) node: String,
     pub(super) accept: Accept,
     pub(super) connection: Connection,
-    /// What it has said that it knows.
+    /// The features that the guest warden has advertised.
     pub(super) terms: Terms,
-    /// For the image that it is about to send.
+    /// Supplements for the image that the guest warden is about to send.
     pub(super) supplements: Vec<transport::Facts>,
-    /// The guest warden accepts messages in parts.
+    /// Whether the guest warden accepts multi-part messages.
     pub(super) takes_parts: bool,
-    /// How many reports of progress it has sent.
+    /// Number of progress reports received from the guest warden.
     pub(super) progress_reports: u64,
-    /// The family's clocks when it last stopped there.
+    /// The family's clocks when it last stopped at this guest.
     pub(super) stopped_at: Option<Clocks>,
     pub(super) link: Link,
     pub(super) control: Outbox<ToGuest>,
-    /// What it makes home keep.
+    /// Accounts for the memory that home holds for this guest warden's messages.
     pub(super) backlog: Arc<Backlog>,
-    /// Where it listens for memory, once it does.
+    /// Address at which the guest warden receives memory, once it is listening.
     pub(super) pages: Option<SocketAddr>,
-    /// Streams to the threads of its body.
+    /// Call streams to the body threads, by thread ID.
     pub(super) lines: HashMap<u32, Outbox<ToBody>>,
 }
 
@@ -55,7 +55,7 @@ impl Guest {
     /// Sends a message that may exceed a frame.
     ///
     /// # Errors
-    /// If it is too large for this guest.
+    /// Fails if the message is too large for this guest.
     pub(super) fn send_large(&self, message: ToGuest) -> Result<(), String> {
         let frames = parts::split(message, self.takes_parts, ToGuest::Part).map_err(|error| {
             let next = if self.takes_parts { "" } else { "; upgrade homing there" };
@@ -65,36 +65,36 @@ impl Guest {
         Ok(())
     }
 
-    /// Whether shared memory can go there.
+    /// Checks that this guest supports shared memory.
     ///
     /// # Errors
-    /// What to do about it.
+    /// Returns an error message that asks the user to upgrade the guest.
     pub(super) fn check_sharing(&self) -> Result<(), String> {
         let old =
-            || format!("{} has an older homing, which cannot take in shared memory; upgrade it", self.node);
+            || format!("{} runs an older version of homing that does not support shared memory; upgrade it", self.node);
         self.terms.shares_memory.then_some(()).ok_or_else(old)
     }
 }
 
-/// All of them, by number. Which of them has the family is what the residence says.
+/// All guest wardens by number. The placement state says which one has the family.
 #[derive(Default)]
 pub(super) struct Guests {
-    /// The number of the last one that was dialled.
+    /// The most recently assigned guest warden number.
     last: u64,
-    /// By which they are known to agents, also while they are dialled.
+    /// The key by which agents identify each guest warden, including those still being connected to.
     keys: BTreeMap<u64, KeyHash>,
-    /// One that is gone stays here until it is known what that means for the family.
+    /// The connected guest wardens. One that has died stays here until the consequences for the family are known.
     connected: BTreeMap<u64, Guest>,
-    /// To those that were dismissed, and may not have heard it yet.
+    /// Connections to dismissed guest wardens that may not have received the dismissal yet.
     parting: Vec<Connection>,
-    /// The one whose death the agent has told of; 0: none.
+    /// Number of the guest warden whose death the agent reported, or 0.
     pub(super) told_dead: u64,
-    /// The one that was given up since it did not answer; 0: none.
+    /// Number of the guest warden that timed out, or 0.
     pub(super) given_up: u64,
 }
 
 impl Guests {
-    /// The number of one that is dialled.
+    /// Assigns a number to a guest warden that home is about to connect to.
     pub(super) fn dial(&mut self, key: KeyHash) -> u64 {
         self.last += 1;
         self.keys.insert(self.last, key);
@@ -117,7 +117,7 @@ impl Guests {
         self.connected.get_mut(&number)
     }
 
-    /// The one at this seat; `None` at home, and where nobody is.
+    /// Returns the guest warden at this location, or `None` for home or an unknown location.
     pub(super) fn at(&self, seat: Option<Seat>) -> Option<&Guest> {
         match seat {
             Some(Seat::Guest(Incarnation(number))) => self.get(number),
@@ -129,21 +129,21 @@ impl Guests {
         self.connected.values()
     }
 
-    /// Tells one something.
+    /// Sends a control message to a guest warden.
     ///
     /// # Errors
-    /// When it was dismissed.
+    /// Fails if the guest warden has been dismissed.
     pub(super) fn say(&self, number: u64, message: ToGuest) -> Result<(), String> {
         self.get(number).ok_or(GONE)?.control.send(message, Bytes::new());
         Ok(())
     }
 
-    /// Nothing is told to this thread any more: it has ended, or has another program.
+    /// Closes the streams to a thread that has exited or called `execve`.
     pub(super) fn hang_up(&mut self, tid: u32) {
         self.connected.values_mut().for_each(|guest| drop(guest.lines.remove(&tid)));
     }
 
-    /// Tells one that it is not needed any more: what is there of this epoch or an earlier one is to end.
+    /// Dismisses a guest warden, telling it to discard any bodies of this epoch or an earlier one.
     pub(super) fn dismiss(&mut self, number: u64, epoch: Epoch) {
         self.keys.remove(&number);
         let Some(guest) = self.connected.remove(&number) else { return };
@@ -152,13 +152,13 @@ impl Guests {
         self.parting.push(guest.connection);
     }
 
-    /// Keeps only this one.
+    /// Drops all guest wardens except `kept`.
     pub(super) fn forget_others(&mut self, kept: Option<u64>) {
         self.keys.retain(|number, _| Some(*number) == kept);
         self.connected.retain(|number, _| Some(*number) == kept);
     }
 
-    /// Waits until all that were dismissed have heard it.
+    /// Waits until all dismissed guest wardens have closed their connections.
     pub(super) async fn part(&self) {
         for connection in &self.parting {
             connection.closed().await;
@@ -171,22 +171,22 @@ impl HomeWarden {
         self.residence().seat() != Seat::Home
     }
 
-    /// The guest warden where the body is; `None` at home.
+    /// Returns the guest warden that has the body, or `None` if the family is at home.
     pub(super) fn present(&self) -> Option<&Guest> {
         self.guests.at(Some(self.residence().present()))
     }
 
-    /// Whether the words of this guest warden count.
+    /// Returns whether this guest warden is active, so that its messages are accepted.
     pub(super) fn hears(&self, number: u64) -> bool {
         self.decisions.hears(Incarnation(number))
     }
 
-    /// Tells a guest warden that it is not needed any more.
+    /// Dismisses a guest warden and drops its queued replies.
     pub(super) fn dismiss(&mut self, number: u64, epoch: Epoch) {
         self.unclaimed.retain(|(other, _)| *other != number);
         self.guests.dismiss(number, epoch);
     }
 }
 
-/// Why something could not be asked of a guest warden.
-pub(super) const GONE: &str = "the guest warden is gone";
+/// Error for a request to a guest warden that has exited or been dismissed.
+pub(super) const GONE: &str = "the guest warden has exited or disconnected";

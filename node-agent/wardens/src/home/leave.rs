@@ -1,4 +1,4 @@
-//! A program leaves home.
+//! The steps by which a program migrates away from home.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::bulk::{Rest, Source};
 use crate::common::describe;
 
 impl HomeWarden {
-    /// The address range that will be homing's own in every process of the family.
+    /// Chooses the address range that homing reserves in every process of the family.
     pub(super) fn choose_foothold(&mut self) -> Result<(), String> {
         self.sharers = Sharers::of(self.pid).map_err(describe)?;
         self.under_way()?.claims = claims::take(&self.sharers.pids).map_err(|busy| busy.to_string())?;
@@ -41,15 +41,15 @@ impl HomeWarden {
             taken.vmas.append(&mut layout.vmas);
             taken.special.append(&mut layout.special);
         }
-        self.foothold = Some(Foothold::find(&taken).ok_or("the address space is full")?);
+        self.foothold = Some(Foothold::find(&taken).ok_or("no free address range for homing's reserved region")?);
         Ok(())
     }
 
-    /// Sends memory while the programs run.
+    /// Pre-copies memory while the processes run.
     pub(super) async fn copy_out(&mut self) -> Result<(), String> {
         let moving = self.under_way()?;
-        let (pages, transfer) = (moving.pages.ok_or("nobody has made room")?, moving.transfer);
-        let next = self.guests.at(self.residence().destination()).ok_or("the program is at home")?;
+        let (pages, transfer) = (moving.pages.ok_or("the destination node has not been prepared")?, moving.transfer);
+        let next = self.guests.at(self.residence().destination()).ok_or("the migration has no destination guest")?;
         if self.sharers.shares_memory() {
             next.check_sharing()?;
         }
@@ -58,7 +58,7 @@ impl HomeWarden {
         self.sent(dialled).await?;
         let (mut leavers, mut sources) = (Vec::new(), Vec::new());
         for pid in self.sharers.pids.clone() {
-            // The connections are served by this thread, too.
+            // Yield, because this thread also serves the connections.
             tokio::task::yield_now().await;
             let tracked = self.track(pid);
             if tracked.is_err() && self.has_dropped_out(pid) {
@@ -70,7 +70,7 @@ impl HomeWarden {
         }
         let copied = self.bulk()?.copy(transfer, sources);
         let sent = timeout(COPY_LIMIT, self.sent(copied)).await;
-        let sent = sent.map_err(|_| format!("the line is too slow: {} min", COPY_LIMIT.as_secs() / 60))??;
+        let sent = sent.map_err(|_| format!("the network is too slow: copying memory did not finish within {} min", COPY_LIMIT.as_secs() / 60))??;
         let moving = self.under_way()?;
         moving.sent += sent;
         moving.leaving = Leaving(leavers);
@@ -88,7 +88,7 @@ impl HomeWarden {
         stopped
     }
 
-    /// Takes everything that the programs are, and sends the rest of their memory; what all that comes to.
+    /// Captures the processes and sends their remaining memory. Returns the digest of the image and the memory.
     pub(super) async fn take_programs_out(&mut self) -> Result<Digest, String> {
         let mut leaving = std::mem::take(&mut self.under_way()?.leaving);
         let taken = self.capture_programs(&mut leaving);
@@ -108,13 +108,13 @@ impl HomeWarden {
         Leaving(leavers): &mut Leaving,
     ) -> Result<oneshot::Receiver<Result<Rest, String>>, String> {
         self.keep_files()?;
-        let taken = self.foothold.ok_or("no address range of homing's own")?.range();
+        let taken = self.foothold.ok_or("homing's reserved address range has not been chosen")?.range();
         let mut memory = Vec::new();
         for Leaver { pid, area, .. } in &*leavers {
             let layout = movable_layout(*pid, &Side::HomeTracked)?;
             if layout.vmas.iter().any(|vma| vma.start < taken.end && taken.start < vma.end) {
                 return Err(
-                    "the program has just mapped something at homing's addresses; try again".to_owned()
+                    "the program has just mapped memory in homing's reserved address range; try again".to_owned()
                 );
             }
             linker::make_room(*pid).map_err(describe)?;
@@ -127,10 +127,10 @@ impl HomeWarden {
             .map_err(|reason| reason.to_string())?;
         self.hear_of_openings();
         if self.shared.has_files() {
-            // Whoever opens it from here on waits.
+            // From here on, any process that opens the shared memory blocks.
             let has_grown = self.sharers.have_grown().map_err(describe)?;
             if has_grown || !self.sharers.obstacles().is_empty() {
-                return Err("another process has just opened its shared memory; try again".to_owned());
+                return Err("another process has just opened the program's shared memory; try again".to_owned());
             }
         }
         let layouts: Vec<Layout> = memory.iter().map(|(_, layout)| layout.clone()).collect();
@@ -140,7 +140,7 @@ impl HomeWarden {
         self.level = common_level(&self.sharers.pids).map_err(describe)?;
         for (leaver, layout) in leavers.iter_mut().zip(layouts) {
             let standing = leaver.frozen.as_mut().zip(leaver.area.as_ref());
-            let (frozen, area) = standing.ok_or("the program does not stand still")?;
+            let (frozen, area) = standing.ok_or("cannot capture the program because it is not frozen")?;
             let image = capture(frozen, layout, Access::Healing(area), &self.waiter).map_err(describe)?;
             self.check_level(&image)?;
             leaver.image = Some(image);
@@ -149,7 +149,7 @@ impl HomeWarden {
         Ok(rest)
     }
 
-    /// The programs go on; nothing else of the attempt stays.
+    /// Resumes the processes at home and discards all state of the aborted migration.
     pub(super) fn go_on_at_home(&mut self) {
         if let Ok(moving) = self.under_way() {
             go_on(std::mem::take(&mut moving.leaving));
@@ -167,15 +167,16 @@ impl HomeWarden {
         self.forget_early();
     }
 
-    /// The bodies run at the guest: what is here has no memory any more, and makes their calls.
+    /// Turns the processes at home into deputies once their bodies run at the guest. They drop their memory and execute
+    /// the bodies' calls.
     pub(super) fn become_deputies(&mut self) -> Result<(), String> {
         let Leaving(leavers) = std::mem::take(&mut self.under_way()?.leaving);
         let pids: Vec<u32> = leavers.iter().map(|leaver| leaver.pid).collect();
         if let Err(reason) = self.deputize(leavers) {
-            tracing::error!(reason, "the program at home does not become a deputy: its family ends");
-            // What is here is no program any more, and without a shadow the body cannot go on.
+            tracing::error!(reason, "cannot turn the process at home into a deputy; terminating its family");
+            // The processes here can no longer run the program, and the bodies cannot continue without deputies.
             for pid in pids {
-                // It may have ended.
+                // The process may have exited already.
                 let _ = signal::kill(pid, libc::SIGKILL);
             }
             if let Some(number) = self.present().map(|guest| guest.number) {
@@ -184,31 +185,33 @@ impl HomeWarden {
             return Err(reason);
         }
         self.shared().free();
-        // Somebody may wait already.
+        // A process may already be blocked opening the shared memory.
         self.on_opening();
-        // The kernel forgets the tracking of memory that was moved aside at once, and of any other in 14 ms for 256 MiB.
+        // Stop tracking only now: the kernel drops tracking at once for memory that was moved aside, but needs 14 ms
+        // per 256 MiB otherwise.
         self.bulk()?.settle();
         Ok(())
     }
 
-    /// A program may use more than it was started with: whatever asks the processor itself.
+    /// Checks that a process uses no registers beyond the CPU level it was started with. Code that queries CPUID itself
+    /// can exceed that level.
     pub(super) fn check_level(&self, image: &ProcessImage) -> Result<(), String> {
         let Some(level) = self.level else { return Ok(()) };
         if image.threads.iter().any(|thread| level.is_exceeded(&thread.xstate)) {
-            return Err(format!("it was started for {}, and is just using more than that has", level.name()));
+            return Err(format!("it was started for {}, but is currently using CPU features beyond that level", level.name()));
         }
         Ok(())
     }
 
     fn deputize(&mut self, leavers: Vec<Leaver>) -> Result<(), String> {
-        let foothold = self.foothold.ok_or("no address range of homing's own")?;
+        let foothold = self.foothold.ok_or("homing's reserved address range has not been chosen")?;
         let (shared, leases) = (std::mem::take(&mut self.shared), std::mem::take(&mut self.leases));
         let mut deputy = Deputy::new(foothold, Rc::clone(&self.waiter), shared, leases);
         // A signal can arrive before the body's first call, and the terms decide which side dumps core.
         deputy.serve(self.present().map(|guest| guest.terms).unwrap_or_default());
         for Leaver { frozen, image, area, .. } in leavers {
             let all = frozen.zip(image).zip(area);
-            let ((frozen, image), area) = all.ok_or("the program was not taken")?;
+            let ((frozen, image), area) = all.ok_or("the program has not been captured")?;
             let shadows = deputize(frozen, &image, &area, foothold, &self.waiter).map_err(describe)?;
             deputy.adopt(&image, shadows).map_err(describe)?;
         }
@@ -225,7 +228,7 @@ fn movable_layout(pid: u32, side: &Side) -> Result<Layout, String> {
     ties.first().map_or(Ok(layout), |tie| Err(tie.to_string()))
 }
 
-/// The level that all of them were started with, if it is the same.
+/// Returns the CPU level that the processes were started with, if it is the same for all.
 pub(super) fn common_level(pids: &[u32]) -> std::io::Result<Option<Level>> {
     let mut levels = pids.iter().map(|pid| Level::of(*pid));
     let first = levels.next().transpose()?.flatten();
@@ -237,7 +240,7 @@ pub(super) fn common_level(pids: &[u32]) -> std::io::Result<Option<Level>> {
     Ok(first)
 }
 
-/// A program at home as the pages thread sees it.
+/// Describes a process at home for the pages thread.
 pub(super) fn source(pid: u32, area: Option<&HealingArea>, reports: Option<Reports>) -> Source {
     Source {
         pid,

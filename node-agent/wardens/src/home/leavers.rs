@@ -1,4 +1,4 @@
-//! The processes that leave home together: stopped one after the other, and let go again.
+//! Freezes and resumes the processes that leave home together.
 
 use migration::leave::freeze::Frozen;
 use migration::leave::{sharers, watch};
@@ -12,22 +12,22 @@ use super::footprint::Footprint;
 use super::recall::end_in_time;
 use crate::common::describe;
 
-/// What there is of the programs that leave home together: all who see each other's memory.
+/// The processes that leave home together because they share memory.
 #[derive(Default)]
 pub(super) struct Leaving(pub(super) Vec<Leaver>);
 
-/// One of them.
+/// A process that is leaving home.
 #[derive(Default)]
 pub(super) struct Leaver {
     pub(super) pid: u32,
-    /// Room for injected code, once it was found.
+    /// Space for injected code, once it has been found.
     pub(super) area: Option<HealingArea>,
     pub(super) frozen: Option<Frozen>,
     pub(super) image: Option<ProcessImage>,
 }
 
 impl HomeWarden {
-    /// Stops one after the other, and whoever they have started meanwhile.
+    /// Freezes the processes one at a time, including any that they start in the meantime.
     pub(super) fn stop_all(&mut self, Leaving(leavers): &mut Leaving) -> Result<(), String> {
         loop {
             for pid in &self.sharers.pids {
@@ -46,7 +46,7 @@ impl HomeWarden {
                 }
             }
             if !self.sharers.have_grown().map_err(describe)? {
-                // The first process of a family comes first.
+                // The family's first process must come first in the list.
                 leavers.sort_by_key(|leaver| (leaver.pid != self.pid, leaver.pid));
                 self.sharers.pids = leavers.iter().map(|leaver| leaver.pid).collect();
                 return self.check_sharers();
@@ -54,12 +54,12 @@ impl HomeWarden {
         }
     }
 
-    /// Who and what they share with is final only now that all stand still.
+    /// Checks the shared memory and its users, which are only final once all processes are frozen.
     fn check_sharers(&self) -> Result<(), String> {
         if !self.sharers.shares_memory() {
             return Ok(());
         }
-        self.guests.at(self.residence().destination()).ok_or("the program is at home")?.check_sharing()?;
+        self.guests.at(self.residence().destination()).ok_or("the migration has no destination guest")?.check_sharing()?;
         let mut reasons = self.sharers.obstacles();
         for pid in &self.sharers.pids {
             let differences = self.differences(*pid).map_err(describe)?;
@@ -68,12 +68,12 @@ impl HomeWarden {
         reasons.into_iter().next().map_or(Ok(()), Err)
     }
 
-    /// Whether a process that was to come along is ending: the others go without it.
+    /// Returns whether a process other than the first is exiting. The others then migrate without it.
     pub(super) fn has_dropped_out(&self, pid: u32) -> bool {
         pid != self.pid && sharers::is_ending(pid)
     }
 
-    /// Stops a program where it is and finds room for injected code, unless that was found before.
+    /// Freezes a process at home, and finds space for injected code unless `area` is given.
     pub(super) fn stop_at_home(
         &self,
         pid: u32,
@@ -92,7 +92,7 @@ impl HomeWarden {
         }
     }
 
-    /// Has a program's writes tracked, if it has enough memory to make that worth a stop of a millisecond.
+    /// Starts tracking a process's writes, if it has enough memory to justify stopping it for a millisecond.
     pub(super) fn track(&self, pid: u32) -> Result<Option<(Option<Reports>, HealingArea)>, String> {
         if Footprint::of(pid).map_err(describe)?.private_bytes < TRACKED_BYTES_MIN {
             return Ok(None);
@@ -107,11 +107,11 @@ impl HomeWarden {
     }
 }
 
-/// They run on as if nothing had been.
+/// Resumes frozen processes and removes the injected code.
 pub(super) fn go_on(Leaving(leavers): Leaving) {
     for Leaver { frozen, area, .. } in leavers {
         if let (Some(frozen), Some(area)) = (frozen, area) {
-            // The page stays a private copy until a later move drops it.
+            // The page stays a private copy until a later migration drops it.
             let _ = area.erase();
             thaw(frozen);
         }
@@ -123,5 +123,5 @@ pub(super) fn thaw(frozen: Frozen) {
     end_in_time(&frozen.thaw_with_waits());
 }
 
-/// Below this the whole memory goes faster than it is tracked.
+/// Below this size, sending all memory is faster than tracking it.
 const TRACKED_BYTES_MIN: u64 = 4 * BYTES_MIN;

@@ -1,4 +1,4 @@
-//! What the threads of the body and their deputies say to each other, and which body is meant.
+//! Routes messages between body threads and their deputies, and filters out those of stale bodies.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -16,76 +16,76 @@ use super::summons::Cause;
 use crate::handoff::ToGuest;
 use crate::streams::{Frame, Outbox};
 
-/// The stream of a body thread.
+/// Identifies the call stream of a body thread.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Line {
-    /// The guest warden's.
+    /// Number of the guest warden.
     pub(super) guest: u64,
     pub(super) tid: u32,
-    /// In which it was opened.
+    /// Epoch in which the stream was opened.
     pub(super) epoch: Epoch,
-    /// Counts all streams of the family: the thread of a new program has the id of one of the former program.
+    /// Sequence number among all streams of the family. It is needed because a thread ID is reused after `execve`.
     pub(super) number: u64,
 }
 
-/// The streams of the family's threads.
+/// The call streams of the family's threads.
 #[derive(Default)]
 pub(super) struct Lines {
-    /// The number of the last one.
+    /// The most recently assigned stream number.
     last: Rc<Cell<u64>>,
-    /// The first one that can be of the program that a process has now, for those that have started a new one.
+    /// For each process that has called `execve`, the first stream number that can belong to its current program.
     first: HashMap<u32, u64>,
     early: Early,
 }
 
 impl Lines {
-    /// Numbers the next ones.
+    /// Returns the shared counter that numbers new streams.
     pub(super) fn numbers(&self) -> Rc<Cell<u64>> {
         Rc::clone(&self.last)
     }
 
-    /// Whether it belongs to a thread whose id a thread of a new program has now.
+    /// Returns whether a stream belongs to a program that has since been replaced by `execve`.
     fn is_former(&self, line: Line) -> bool {
         self.first.get(&line.tid).is_some_and(|first| line.number < *first)
     }
 
-    /// A process has a new program: what was said before is not for its threads.
+    /// Marks a process's existing streams as stale, because it has executed a new program.
     fn begin_program(&mut self, pid: u32) {
         self.first.insert(pid, self.last.get() + 1);
     }
 
-    /// The family is plain at home: there are none.
+    /// Clears all state once the family runs natively at home again.
     pub(super) fn end(&mut self) {
         self.first.clear();
         self.early = Early::default();
     }
 }
 
-/// What could not be said or heard yet.
+/// Messages that cannot be delivered or handled yet.
 #[derive(Default)]
 struct Early {
-    /// For threads whose stream is not there (yet): whether job control has stopped them.
+    /// The latest job-control message for each thread whose stream is not open.
     to_body: HashMap<u32, ToBody>,
-    /// Of threads that are not deputies yet, or of bodies of which it is not known yet whether they count.
+    /// Messages from threads that have no deputy yet, or from bodies that are not yet known to be valid.
     from_body: Vec<(Line, Frame<FromBody>)>,
 }
 
 impl HomeWarden {
-    /// Whether what comes by this stream may be listened to.
+    /// Returns whether messages on this stream are accepted.
     pub(super) fn is_heard(&self, line: Line) -> bool {
         if !self.hears(line.guest) {
-            tracing::warn!(line.guest, "a guest warden that was dismissed still speaks");
+            tracing::warn!(line.guest, "ignoring a message from a dismissed guest warden");
             return false;
         }
-        // A call of its would be executed for the new program's thread, whose own calls would wait behind it.
+        // A stale call would be executed for the new program's thread and block that thread's own calls.
         let is_former = self.lines.is_former(line);
         if is_former {
-            tracing::debug!(?line, "the last words of a former program");
+            tracing::debug!(?line, "ignoring a message from a program that was replaced by execve");
         }
         !is_former
     }
 
-    /// A thread asks for a call, or tells of something.
+    /// Handles a call or notification from a body thread.
     pub(super) fn on_call(&mut self, line: Line, frame: Frame<FromBody>) {
         if !self.is_heard(line) {
             return;
@@ -94,22 +94,22 @@ impl HomeWarden {
         let (verdict, actions) = self.decisions.called(Incarnation(guest), epoch);
         self.due.extend(actions);
         match (verdict, &mut self.deputy) {
-            (Verdict::Fence, _) => tracing::warn!(guest, tid, %epoch, "a call of a body that does not count"),
+            (Verdict::Fence, _) => tracing::warn!(guest, tid, %epoch, "rejected a system call from a stale body"),
             (Verdict::Execute, Some(deputy)) if deputy.knows(tid) => {
-                // What the deputy has to keep of it counts until it is done with that.
+                // The frame counts towards the backlog until the deputy has finished with it.
                 let (message, tail, load) = frame;
                 deputy.serve(self.guests.get_mut(guest).map(|guest| guest.terms).unwrap_or_default());
-                // A fork does not wait for a family that has failed to return: it works at the guest too.
+                // After a failed recall a fork no longer waits for one, since it also works at the guest.
                 deputy.split_at_forks(self.splits && !self.summons.has_failed());
                 deputy.message(tid, message, load.within(tail));
             }
-            // The last words of a thread that is gone.
+            // Drop the final messages of a thread that has exited.
             (Verdict::Execute, Some(_)) if !self.programs.are_starting() && self.under_way.is_none() => {}
             (Verdict::Execute | Verdict::Keep, _) => self.lines.early.from_body.push((line, frame)),
         }
     }
 
-    /// Looks again at what came before it was known whether it counts.
+    /// Replays the messages that were deferred until their body was known to be valid.
     pub(super) fn catch_up(&mut self) {
         for (line, frame) in std::mem::take(&mut self.lines.early.from_body) {
             self.on_call(line, frame);
@@ -122,7 +122,7 @@ impl HomeWarden {
         self.lines.early = Early::default();
     }
 
-    /// A thread of a body listens there from now on.
+    /// Registers the stream on which a body thread receives messages.
     pub(super) fn attach(&mut self, line: Line, outbox: Outbox<ToBody>) {
         let Some(guest) = self.guests.get_mut(line.guest) else { return };
         guest.lines.insert(line.tid, outbox);
@@ -131,7 +131,7 @@ impl HomeWarden {
         }
     }
 
-    /// All threads that listen are told what could not be said before.
+    /// Resends undelivered messages to all threads with an open stream.
     pub(super) fn tell_all_again(&mut self) {
         let listener = self.guests.at(self.residence().listener());
         let tids: Vec<u32> = listener.iter().flat_map(|guest| guest.lines.keys().copied()).collect();
@@ -154,7 +154,7 @@ impl HomeWarden {
                 outbox.send(message, tail)
             }
             Some(outbox) => outbox.send(message.for_earlier_version(), tail),
-            // The next guest asks again, and is answered from the last reply and told the signals.
+            // Drop these: the next guest retries its calls and gets the cached replies and the pending signals.
             None if matches!(
                 message,
                 ToBody::Return { .. }
@@ -163,12 +163,12 @@ impl HomeWarden {
                     | ToBody::Fold(_)
                     | ToBody::Reopened(_)
             ) => {}
-            // It is stopped or goes on: only the last word of that counts.
+            // Only the latest `Stop` or `Continue` matters.
             None => drop(self.lines.early.to_body.insert(tid, message)),
         }
     }
 
-    /// Does what the deputies have for the body, or for this warden.
+    /// Carries out the effects that the deputies have produced.
     pub(super) fn effects(&mut self) {
         while let Some(effect) = self.deputy.as_mut().and_then(Deputy::take) {
             match effect {
@@ -181,7 +181,7 @@ impl HomeWarden {
                 }
                 Effect::Exec { pid, task } => {
                     self.hang_up(pid);
-                    // It was in the memory of the former program.
+                    // The staging mappings were part of the old program's memory.
                     self.staging.remove(&pid);
                     self.lines.begin_program(pid);
                     self.programs.add(pid, task);
@@ -208,8 +208,8 @@ impl HomeWarden {
         }
     }
 
-    /// What has ended at home must not live on at a guest: nobody would ever end it, or bring it home. While the family
-    /// stands still, it waits for where that goes on.
+    /// Tells the guest to kill the bodies of processes that have exited at home, since nothing else would ever remove
+    /// them. While the family is frozen, this is deferred until it runs again.
     pub(super) fn tell_of_ends(&mut self) {
         if let Some(guest) = self.guests.at(self.residence().runs_at()) {
             for pid in self.gone.drain(..) {
@@ -218,7 +218,7 @@ impl HomeWarden {
         }
     }
 
-    /// What was for this thread goes nowhere.
+    /// Closes a thread's stream and drops its deferred message.
     fn hang_up(&mut self, tid: u32) {
         self.guests.hang_up(tid);
         self.lines.early.to_body.remove(&tid);

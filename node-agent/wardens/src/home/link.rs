@@ -1,4 +1,4 @@
-//! The way to the guest wardens: asked whether they are there, looked for where they may be now, and given up.
+//! Monitors home's links to guest wardens: probes them, follows address changes, and gives up after a timeout.
 
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
@@ -15,34 +15,35 @@ use crate::handoff::ToGuest;
 use crate::lease::{Contact, patience_of_home};
 
 impl Guest {
-    /// Where home reaches a socket of this guest warden, whatever address that has bound.
+    /// Returns the address at which home reaches one of this guest warden's sockets, regardless of the IP that it is
+    /// bound to.
     pub(super) fn reach(&self, bound: SocketAddr) -> SocketAddr {
         let mut reached = self.connection.remote_address();
         reached.set_port(bound.port());
         reached
     }
 
-    /// Where home can dial for the memory that this guest sends home, if it sends any over such a connection.
+    /// Returns the address that home can connect to for fetching memory, if this guest's version supports that.
     pub(super) fn way_back(&self) -> Option<SocketAddr> {
         self.pages.filter(|_| self.connection.version() >= WITH_FACTS).map(|pages| self.reach(pages))
     }
 }
 
 impl HomeWarden {
-    /// How the guest warden of this number has answered lately.
+    /// Handles a change in the link state of the guest warden with this number.
     pub(super) fn contact(&mut self, number: u64, contact: Contact) {
         if contact != Contact::Kept {
             self.follow_address();
-            // It says no more than that home is there, but must be acknowledged. One that is dismissed is not asked.
+            // The message has no content, but forces an acknowledgement. Ignore the error for a dismissed guest warden.
             let _ = self.guests.say(number, ToGuest::Here);
         } else if self.under_way.is_none() && !self.programs.are_starting() {
             self.renew_pages(number);
         }
         let silence = self.guests.get(number).map_or(Duration::ZERO, |guest| guest.link.silence());
         if silence >= patience_of_home(self.lease()) {
-            tracing::warn!(number, ?silence, "a guest warden is given up");
+            tracing::warn!(number, ?silence, "giving up on an unresponsive guest warden");
             self.guests.given_up = number;
-            // The receiver is this warden.
+            // Sending cannot fail, because this warden owns the receiver.
             let _ = self.events.send(Event::Control(number, None));
         }
     }
@@ -55,24 +56,25 @@ impl HomeWarden {
         }
     }
 
-    /// The guest is back, maybe elsewhere: the programs that the family starts follow it there.
+    /// Reopens the memory connection to a guest that is reachable again, possibly at a new address, so that new
+    /// programs can follow the family.
     fn renew_pages(&self, number: u64) {
         if let (Some(bulk), Some(guest)) = (&self.bulk, self.present())
             && let Some(pages) = guest.pages.filter(|_| guest.number == number)
         {
-            // Whoever needs the connection learns whether there is one.
+            // A failure is reported when the connection is next used.
             drop(bulk.dial(guest.reach(pages), guest.accept.key));
         }
     }
 
-    /// The agents have met that node there.
+    /// Tries an additional address for a node, at which the agent has just reached it.
     pub(super) fn node_is_at(&self, node: &str, ip: IpAddr) {
         for guest in self.guests.iter().filter(|guest| guest.node == node) {
             self.endpoint.try_also(&guest.connection, ip);
         }
     }
 
-    /// Asks the guest warden where the family is whether it is there; if it does not answer, what that means.
+    /// Probes the family's guest warden. Returns an explanation for the user if it does not respond.
     pub(super) async fn unheard(&mut self) -> Option<String> {
         let guest = self.present()?;
         let (number, node, connection) = (guest.number, guest.node.clone(), guest.connection.clone());
@@ -93,17 +95,17 @@ impl HomeWarden {
         let silence = self.guests.get(number)?.link.silence();
         let rest = self.lease().saturating_sub(silence);
         Some(format!(
-            "its warden at {node} has not answered for {} s; unless it does within {} s, the program ends with status \
-             {JOB_LOST} (do the machines reach each other, on the wardens' UDP ports, too?)",
+            "its warden at {node} has not answered for {} s; unless it responds within {} s, the \
+             program exits with status {JOB_LOST} (check that the machines can reach each other on \
+             the wardens' UDP ports)",
             silence.as_secs(),
             rest.as_secs(),
         ))
     }
 }
 
-/// For an answer to a question that needs no work: longer than a guest takes to see that it has another address, and than
-/// what is lost on a bad line takes to be sent again.
+/// Timeout for a probe. It allows for a guest noticing an address change, and for retransmissions on a lossy link.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// Between two looks for it.
+/// Interval between checks for the probe's acknowledgement.
 const ANSWER_LOOK: Duration = Duration::from_millis(2);

@@ -1,4 +1,4 @@
-//! The home warden: keeps the deputies of one family, and alone grants its epochs.
+//! The home warden, which supervises the deputies of one family and is the only source of its epochs.
 
 mod asks;
 mod claims;
@@ -75,7 +75,7 @@ use crate::settings::Settings;
 struct HomeWarden {
     pid: u32,
     process: ProcessId,
-    /// Whose program it was when it was offered.
+    /// UID of the program's owner when it was offered for migration.
     user: Option<u32>,
     settings: Settings,
     waiter: Rc<Waiter>,
@@ -87,61 +87,61 @@ struct HomeWarden {
     events: mpsc::UnboundedSender<Event>,
     record: Record,
     decisions: decide::Home,
-    /// What follows from them, and is to be done next.
+    /// Actions from the state machine that have not been performed yet.
     due: VecDeque<HomeAction>,
     under_way: Option<Move>,
     guests: Guests,
     deputy: Option<Deputy>,
     foothold: Option<Foothold>,
     lines: Lines,
-    /// Processes that have ended while the family was between two guests.
+    /// Processes that have exited at home and whose bodies the guest has not been told to kill yet.
     gone: Vec<u32>,
     unclaimed: VecDeque<(u64, ToHome)>,
     programs: Programs,
-    /// Questions that came while something short was under way.
+    /// Agent requests that are waiting to be served.
     waiting: VecDeque<Asked>,
     call_bytes: u64,
-    /// Lasting calls that were executed before the family came to where it is.
+    /// Number of calls with lasting side effects that were executed before the last migration.
     effects_before: u64,
-    /// The number of the last transfer of memory.
+    /// ID of the latest memory transfer.
     transfers: u64,
-    /// What is staged in each deputy for its return.
+    /// The staging mappings in each deputy that receive memory for a migration home.
     staging: HashMap<u32, Staging>,
     refused: Refused,
     summons: Summons,
-    /// The agent wants the family to split while it is away.
+    /// Whether the agent wants the family to split while it is away.
     splits: bool,
-    /// On the files that it has mapped, until it has deputies.
+    /// File leases on the program's mapped files, until the deputies take them over.
     leases: Leases,
-    /// Who leaves home together with it.
+    /// The processes that leave home together with the first.
     sharers: Sharers,
-    /// What they share, until they are deputies.
+    /// The family's shared memory, until the deputies take it over.
     shared: SharedMemory,
     openings: Openings,
     loans: ways::Loans,
-    /// What the program that is away uses at most of a processor, if it was started so.
+    /// The CPU level that the migrated program is limited to, if it was started with one.
     level: Option<Level>,
     /// The largest rseq area of the family when it left home.
     rseq_bytes: u32,
-    /// What the program that leaves may do here while it is away, if that is less than its user may.
+    /// The restrictions that apply to the departing program's calls at home, if it is confined.
     bounds: Option<Bounds>,
-    /// When to look for threads that have been without work for a while.
+    /// Timer for the next check for idle shadow threads.
     doze: Option<Pin<Box<Sleep>>>,
     visitors: Visitors,
     alert: Alert,
 }
 
-/// Runs until the family is plain at home and nobody asks, or gone.
+/// Runs the home warden until the family has exited, or is back at home with no agent connected.
 ///
 /// # Errors
-/// What failed, for the warden's log.
+/// Returns the reason for an abnormal exit, for the warden's log.
 pub(super) async fn run(pid: u32, settings: &Settings) -> Result<(), String> {
     let waiter = Rc::new(Waiter::new().map_err(describe)?);
     let start_ticks = procfs::stat_field(pid, 22).map_err(describe)?;
-    // The agent names the socket by the process that it means.
+    // The socket's name includes the start time of the intended process, which detects PID reuse.
     let wardens = settings.control.parent().unwrap_or(Path::new("/"));
     if settings.control != home_warden_file(wardens, pid, start_ticks, "sock") {
-        return Err(format!("the process that had the number {pid} has ended"));
+        return Err(format!("process {pid} has ended, and its PID was reused"));
     }
     let key = Arc::new(WardenKey::generate().map_err(describe)?);
     let (ports, options) = (settings.ports.clone(), for_calls(settings.lease));
@@ -153,7 +153,7 @@ pub(super) async fn run(pid: u32, settings: &Settings) -> Result<(), String> {
         move |asked| drop(ask.send(Event::Asked(asked))),
         move |visit| drop(visits.send(Event::Visit(visit))),
     )
-    .map_err(|error| format!("listening on {}: {error}", settings.control.display()))?;
+    .map_err(|error| format!("cannot listen on {}: {error}", settings.control.display()))?;
     let record = Record::read(&settings.control);
     let mut warden = HomeWarden {
         pid,
@@ -201,24 +201,24 @@ pub(super) async fn run(pid: u32, settings: &Settings) -> Result<(), String> {
     let ended = warden.serve().await;
     let _ = std::fs::remove_file(&settings.control);
     warden.part().await;
-    // A guest warden that was not told yet learns it from this.
+    // Closing the endpoint informs any guest warden that has not been dismissed yet.
     warden.endpoint.close().await;
     ended
 }
 
 impl HomeWarden {
-    /// Where the family is.
+    /// Returns the family's placement.
     fn residence(&self) -> &Residence {
         self.decisions.residence()
     }
 
-    /// Something has happened; what follows is due.
+    /// Feeds an event to the state machine and queues the resulting actions.
     fn decide(&mut self, event: HomeEvent) {
         let actions = self.decisions.step(event);
         self.due.extend(actions);
     }
 
-    /// For how long the family lives on if it is out of reach.
+    /// Returns how long the family may live while it is unreachable.
     fn lease(&self) -> Duration {
         self.settings.lease
     }
@@ -233,7 +233,7 @@ impl HomeWarden {
         .map_err(describe)?;
         self.hear_of_writers()?;
         if let Err(error) = self.prepare_ways() {
-            tracing::warn!(%error, "this family will have no direct ways");
+            tracing::warn!(%error, "cannot set up direct channels; this family's pipes and sockets will go through home");
         }
         loop {
             match self.meanwhile(pending(), HomeWarden::turn).await {
@@ -262,7 +262,7 @@ impl HomeWarden {
         }
     }
 
-    /// What to turn to when nothing is under way.
+    /// Returns the next task for an idle warden.
     fn turn(&mut self) -> Option<Turn> {
         turn::next(turn::Standing {
             has_programs: self.programs.are_waiting(),
@@ -271,7 +271,7 @@ impl HomeWarden {
             has_questions: !self.waiting.is_empty(),
             is_away: self.present().is_some(),
             has_ended: self.deputy.as_ref().is_some_and(Deputy::is_empty),
-            // One that has just come has not been counted yet.
+            // An agent that has just connected may still be in the inbox, uncounted.
             is_alone: self.visitors.have_left() && self.inbox.is_empty(),
         })
     }
@@ -290,7 +290,7 @@ impl HomeWarden {
             });
             self.bulk = Some(bulk);
         }
-        self.bulk.as_ref().ok_or_else(|| "no pages thread".to_owned())
+        self.bulk.as_ref().ok_or_else(|| "the memory transfer thread is not running".to_owned())
     }
 
     fn next_transfer(&mut self) -> u64 {

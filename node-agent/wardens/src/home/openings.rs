@@ -1,4 +1,4 @@
-//! Shared memory with a name: whoever opens it while its family is away waits until that is home.
+//! Handles named shared memory. A process that opens it while its family is away blocks until the family is home.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -15,7 +15,7 @@ use super::HomeWarden;
 use super::events::Event;
 use crate::common::{Readiness, watch};
 
-/// Hears of those who open it, until it is dropped.
+/// The task that watches for opens of the shared memory. Dropping this stops it.
 #[derive(Debug, Default)]
 pub(super) struct Openings(Option<JoinHandle<()>>);
 
@@ -27,28 +27,28 @@ impl Drop for Openings {
     }
 }
 
-/// Why a confined process cannot leave for its shared memory.
+/// Returns the reason why a confined process cannot migrate because of its named shared memory, if any.
 ///
 /// # Errors
-/// When it is gone.
+/// Fails if the process has exited.
 pub(super) fn confined_tie(pid: u32) -> io::Result<Option<String>> {
     for map in procfs::maps(pid)?.iter().filter(|map| shared::at_home(pid, map).is_some()) {
         let file = Pinned::mapping(pid, map.start..map.end).and_then(|file| file.metadata());
         let has_name = shared::has_file(map) && file.is_ok_and(|file| file.nlink() > 0);
         if has_name && procfs::may_write_through(pid, map)? {
-            return Ok(Some(format!("{}: {}; remove the name first", map.name, Unprotected::Confined)));
+            return Ok(Some(format!("{}: {}; unlink the file first", map.name, Unprotected::Confined)));
         }
     }
     Ok(None)
 }
 
 impl HomeWarden {
-    /// What the family shares: its deputies have it, or will.
+    /// Returns the family's shared memory, whether or not the deputies have taken it over yet.
     pub(super) fn shared(&mut self) -> &mut SharedMemory {
         self.deputy.as_mut().map_or(&mut self.shared, Deputy::shared)
     }
 
-    /// Some may have got a name a moment ago.
+    /// Starts watching for opens, unless already watching. Call it whenever named shared memory may have been added.
     pub(super) fn hear_of_openings(&mut self) {
         if self.openings.0.is_some() {
             return;
@@ -62,11 +62,13 @@ impl HomeWarden {
         });
         match hearing {
             Ok(hearing) => self.openings = Openings(Some(hearing)),
-            Err(error) => tracing::error!(%error, "who opens shared memory waits until the family is home"),
+            Err(error) => tracing::error!(%error, "cannot watch for opens of shared memory; processes that open it will block until the \
+             family is home"),
         }
     }
 
-    /// Somebody opens it: the family itself may have it.
+    /// Handles an open of the shared memory. The family's own processes continue, while any other process triggers a
+    /// recall.
     pub(super) fn on_opening(&mut self) {
         let family: Vec<u32> = self.deputy.iter().flat_map(Deputy::pids).collect();
         if self.shared().is_wanted(&family) && self.is_away() {

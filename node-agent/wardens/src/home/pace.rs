@@ -1,4 +1,4 @@
-//! How the home warden waits: in one loop, whatever it waits for, with one timer for many events.
+//! The home warden's event loop and its idle timer.
 
 use std::pin::pin;
 
@@ -9,15 +9,15 @@ use super::HomeWarden;
 use super::events::Event;
 use super::guests::GONE;
 
-/// Nothing will happen any more: nobody is left to tell of it.
+/// The event channel has closed, so no more events can arrive.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Over;
 
 impl HomeWarden {
-    /// The only loop of this warden: deals with whatever happens until `work` is done, or `look` finds what ends the waiting.
+    /// Handles events until `work` finishes or `check` returns a value. This is the warden's only event loop.
     ///
     /// # Errors
-    /// [`Over`].
+    /// Returns [`InboxClosed`] if the event channel has closed.
     pub(super) async fn meanwhile<T>(
         &mut self,
         work: impl Future<Output = T>,
@@ -36,10 +36,10 @@ impl HomeWarden {
         }
     }
 
-    /// Waits until `look` finds something; `None` once the time is up.
+    /// Handles events until `check` returns a value. Returns `None` if the deadline passes first.
     ///
     /// # Errors
-    /// [`Over`].
+    /// Returns [`InboxClosed`] if the event channel has closed.
     pub(super) async fn until<T>(
         &mut self,
         deadline: Instant,
@@ -52,10 +52,10 @@ impl HomeWarden {
         self.meanwhile(late, |home| look(home).map(Some)).await
     }
 
-    /// Waits for something that is of use only as long as what it is done for is wanted.
+    /// Handles events until `work` finishes or the current operation is cancelled.
     ///
     /// # Errors
-    /// Its own, or that it is not wanted any more.
+    /// Returns the error of `work`, or an error if the operation was cancelled.
     pub(super) async fn while_wanted<T>(
         &mut self,
         work: impl Future<Output = Result<T, String>>,
@@ -64,20 +64,20 @@ impl HomeWarden {
         self.meanwhile(work, is_in_vain).await.unwrap_or_else(|Over| Err(ENDS.to_owned()))
     }
 
-    /// The next event; meanwhile, threads without work are put to doze.
+    /// Returns the next event. While waiting, it puts shadow threads without work into the idle state.
     pub(super) async fn next_event(&mut self) -> Option<Event> {
         loop {
             if self.waiter.has_missed() {
                 return Some(Event::Children);
             }
-            // Not one timer for each event: a new one that is the next to end makes the event loop wake itself. What
-            // the timer was set for may be at work again when it ends; then the next one is set. A thread that has
-            // been parked since may not wait for a timer that was set for something later.
+            // Reuse the timer instead of creating one per event, because a new earliest timer wakes the runtime. If the
+            // thread that it was set for is busy again when it fires, the next timer is set then. A timer that is too
+            // far away is replaced, so that a newly parked thread does not wait for it.
             let now = std::time::Instant::now();
             if self.doze.as_ref().is_none_or(|doze| doze.deadline().into_std() > now + DOZE_AFTER) {
                 let idle = self.deputy.as_mut().and_then(|deputy| deputy.idle(now));
                 self.doze = idle.map(|due| Box::pin(tokio::time::sleep_until(due.into())));
-                // Whoever was interrupted for it may have ended its call.
+                // A thread that was interrupted to go idle may have completed its call.
                 self.effects();
                 if self.waiter.has_missed() {
                     continue;
@@ -92,7 +92,7 @@ impl HomeWarden {
         }
     }
 
-    /// Everything that the kernel has to tell of the family.
+    /// Collects all pending wait statuses of the family and passes them to the deputy.
     pub(super) fn reap(&mut self) {
         while let Ok(Some((tid, event))) = self.waiter.any() {
             if let Some(deputy) = &mut self.deputy {
@@ -102,5 +102,5 @@ impl HomeWarden {
     }
 }
 
-/// What comes of waiting for somebody when this warden is told to end.
-pub(super) const ENDS: &str = "the warden ends";
+/// Error for a wait that was interrupted because the warden is exiting.
+pub(super) const ENDS: &str = "the warden is shutting down";

@@ -1,4 +1,4 @@
-//! A guest warden as home sees it: dialled, asked, waited for.
+//! Home's connection to a guest warden: connecting, serving its streams, and waiting for its replies.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -35,7 +35,7 @@ use crate::parts::Assembly;
 use crate::streams::{Outbox, read};
 
 impl HomeWarden {
-    /// Connects to a guest warden, which is a seat from then on.
+    /// Connects to a guest warden and returns it as a new location.
     pub(super) async fn dial(&mut self, node: &str, accept: Accept) -> Result<Seat, String> {
         let number = self.guests.dial(accept.key);
         self.decide(HomeEvent::Joined(Incarnation(number)));
@@ -46,11 +46,12 @@ impl HomeWarden {
         let dialled = async move {
             endpoint.allow(accept.key);
             let knock = endpoint.connect(accept.addr, accept.key).await.map_err(describe)?;
-            // QUIC lets whoever has dialled change its address, and the guest follows home.
+            // Have the guest connect back, because QUIC lets only the client change its address. The guest follows
+            // changes of home's address.
             let dialled_back = tokio::time::timeout(STEP_LIMIT, dialled_back(&endpoint, accept.key)).await;
             endpoint.disallow(accept.key);
-            let connection = dialled_back.ok().flatten().ok_or("the guest warden did not dial back")?;
-            knock.close(CODE_DONE, "dialled back");
+            let connection = dialled_back.ok().flatten().ok_or("the guest warden did not connect back to the home node")?;
+            knock.close(CODE_DONE, "replaced by the reverse connection");
             let (sender, receiver) = connection.open(Channel::Control).await.map_err(describe)?;
             Ok((connection, sender, receiver))
         };
@@ -117,7 +118,7 @@ impl HomeWarden {
         Ok(seat)
     }
 
-    /// Lets guest wardens have as much under way as the family has threads.
+    /// Scales each guest warden's backlog limit to the family's thread count.
     pub(super) fn limit_backlogs(&self) {
         let threads = match (&self.deputy, &self.under_way) {
             (Some(deputy), _) => deputy.threads(),
@@ -127,15 +128,14 @@ impl HomeWarden {
         self.guests.iter().for_each(|guest| guest.backlog.limit(threads));
     }
 
-    /// Waits until all that were dismissed have heard it: what is sent last may get lost, and nobody would send it again
-    /// once this warden has ended.
+    /// Waits until all dismissed guest wardens have received the dismissal. The last packet may be lost, and could not
+    /// be retransmitted after this warden has exited.
     pub(super) async fn part(&self) {
-        // One that is out of reach finds out by itself.
+        // An unreachable guest warden times out by itself.
         let _ = tokio::time::timeout(STEP_LIMIT, self.guests.part()).await;
     }
 
-    /// Waits for the answer of the guest warden of this number to what it was asked; everything else that happens meanwhile
-    /// is done.
+    /// Waits for a guest warden's reply to a request, handling other events in the meantime.
     pub(super) async fn answer_of(&mut self, number: u64, ask: Ask) -> Result<ToHome, String> {
         let limit = if matches!(ask, Ask::Copy(_)) { COPY_LIMIT } else { self.step_limit() };
         self.hear(number, limit, |message| {
@@ -148,7 +148,7 @@ impl HomeWarden {
         .await
     }
 
-    /// Returns the time for one step of a migration, whose work grows with the family.
+    /// Returns the timeout for one migration step, which grows with the size of the family.
     pub(super) fn step_limit(&self) -> Duration {
         let (processes, threads) = match (&self.deputy, &self.under_way) {
             (Some(deputy), _) => (deputy.pids().count(), deputy.threads()),
@@ -163,7 +163,8 @@ impl HomeWarden {
         (self.progress.get().1, self.guests.get(number).map(|guest| guest.progress_reports))
     }
 
-    /// Waits for a message of a guest warden. The time limit starts again whenever memory is transferred, up to [`COPY_LIMIT`].
+    /// Waits for a matching message from a guest warden. The timeout restarts whenever memory is transferred, up to
+    /// [`COPY_TIMEOUT`].
     pub(super) async fn hear<T>(
         &mut self,
         number: u64,
@@ -183,7 +184,8 @@ impl HomeWarden {
                 if home.is_in_vain() || !home.hears(number) {
                     return Some(Heard::Answer(Err(GONE.to_owned())));
                 }
-                // A guest that is to stop waits for the programs that its family is starting.
+                // A guest that was asked to stop first waits for the programs that its family is starting, so send
+                // those.
                 let has_program = !home.programs.are_starting() && home.programs.are_waiting();
                 has_program.then_some(Heard::Program)
             };
@@ -195,20 +197,20 @@ impl HomeWarden {
                     progress = self.progress_of(number);
                     deadline = (Instant::now() + limit).min(began + COPY_LIMIT);
                     if began.elapsed() >= COPY_LIMIT {
-                        return Err(format!("the network is too slow: {} min", COPY_LIMIT.as_secs() / 60));
+                        return Err(format!("the network is too slow: copying memory did not finish within {} min", COPY_LIMIT.as_secs() / 60));
                     }
                 }
                 Ok(None) if Instant::now() < deadline => {}
                 Ok(None) => {
                     let states = self.deputy.as_ref().map(Deputy::states);
-                    tracing::warn!(?states, "the guest warden did not answer");
+                    tracing::warn!(?states, "timed out waiting for the guest warden");
                     return Err(format!("the guest warden did not answer within {}s", limit.as_secs()));
                 }
             }
         }
     }
 
-    /// Waits for the pages thread.
+    /// Waits for a reply from the pages thread, handling other events in the meantime.
     pub(super) async fn sent<T>(
         &mut self,
         answer: oneshot::Receiver<Result<T, String>>,
@@ -217,21 +219,21 @@ impl HomeWarden {
     }
 }
 
-/// What ends the waiting for a guest warden's answer.
+/// The event that ends a wait for a guest warden's reply.
 enum Heard<T> {
     Answer(Result<T, String>),
-    /// A process of the family has a new program, which comes first.
+    /// A process of the family has a new program, which must be sent first.
     Program,
 }
 
-/// The connection that this guest warden has dialled.
+/// Accepts the reverse connection from the guest warden with this key.
 async fn dialled_back(endpoint: &WardenEndpoint, key: KeyHash) -> Option<Connection> {
     while let Some(connection) = endpoint.accept().await {
         if *connection.peer() == Caller::Warden(key) {
             return Some(connection);
         }
-        // Of an attempt that was given up.
-        connection.close(CODE_DONE, "too late");
+        // This connection belongs to an abandoned attempt.
+        connection.close(CODE_DONE, "this migration attempt was abandoned");
     }
     None
 }
@@ -252,7 +254,7 @@ fn serve_calls(
             }
         }
         Some(frame) if is_attached => drop(events.send(Event::Message(line, frame))),
-        // Whoever does not say which thread he is speaks for none.
+        // Ignore messages on a stream that has not identified its thread.
         Some(_) | None => {}
     });
 }
@@ -266,18 +268,18 @@ fn serve_fetches(
     read::<Fetch>(receiver, backlog, move |frame| {
         if let Some((mut fetch, _, mut load)) = frame {
             fetch.pages.pages = fetch.pages.pages.min(PAGES_PER_FETCH_MAX);
-            // A few bytes ask for many: what they ask for counts from now on.
+            // A small request causes a large reply, so charge for the reply now.
             load.add(fetch.pages.bytes());
             drop(events.send(Event::Fetch(fetch, Rc::clone(&answers), load)));
         }
     });
 }
 
-/// Between two checks whether memory is still being transferred.
+/// Interval between checks for memory transfer progress.
 const PROGRESS_POLL: Duration = Duration::from_secs(1);
 
-/// For one step of the guest warden with a small family, while no memory is transferred.
+/// Timeout for one step of a guest warden with a small family, while no memory is being transferred.
 pub(super) const STEP_LIMIT: Duration = Duration::from_secs(10);
 
-/// For all rounds of pre-copy. The family runs meanwhile, so this only ends what would never end.
+/// Timeout for all pre-copy rounds. The family keeps running, so this only ends transfers that would never finish.
 pub(super) const COPY_LIMIT: Duration = Duration::from_secs(30 * 60);

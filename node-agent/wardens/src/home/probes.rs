@@ -1,6 +1,6 @@
-//! What `/proc` does not show of a process, and must be known before a migration begins.
+//! Probes process state that `/proc` does not show but that must be known before a migration starts.
 //!
-//! A probe stops the process for about a millisecond, so it is made only if there is a reason to ask.
+//! A probe stops the process for about a millisecond, so it is only made when needed.
 
 use migration::leave::{capture, timers};
 use migration::procfs;
@@ -20,11 +20,12 @@ impl HomeWarden {
         Some(self.of_sharer(pid, &capture::CaptureError::Timer.to_string()))
     }
 
-    /// A process that cannot be probed is left to the migration, which reports the reason.
+    /// Returns whether a process runs a CPU-time interval timer. If the probe fails, the migration reports the reason
+    /// later.
     fn runs_timer(&self, pid: u32) -> bool {
         let Ok((mut frozen, area)) = self.stop_at_home(pid, None) else { return false };
         let runs = timers::probe(&mut frozen, &area, &self.waiter);
-        // It may have ended.
+        // The process may have exited.
         let _ = area.erase();
         thaw(frozen);
         runs.unwrap_or(false)

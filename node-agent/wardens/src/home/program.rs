@@ -1,4 +1,4 @@
-//! New programs: after an exec in a deputy, the fresh image follows its family.
+//! Handles `execve` while away: the deputy executes the new program, whose image is then sent to the family's guest.
 
 use std::collections::VecDeque;
 
@@ -23,11 +23,11 @@ use super::peer::STEP_LIMIT;
 use crate::common::describe;
 use crate::handoff::{ToGuest, ToHome};
 
-/// Processes of the family with a new program that has not begun yet.
+/// Processes of the family that have called `execve` and whose new program has not started yet.
 #[derive(Default)]
 pub(super) struct Programs {
     waiting: VecDeque<(u32, Stopped)>,
-    /// The one that is on its way to the guest, and the transfer that brings it once it is being sent.
+    /// PID of the program being sent to the guest, and its transfer ID once sending has begun.
     starting: Option<(u32, Option<u64>)>,
 }
 
@@ -44,7 +44,7 @@ impl Programs {
         self.starting.is_some()
     }
 
-    /// Whether this process is between two programs.
+    /// Returns whether this process has a new program that has not started yet.
     pub(super) fn concern(&self, pid: u32) -> bool {
         let starting = self.starting.iter().map(|(pid, _)| pid);
         self.waiting.iter().map(|(pid, _)| pid).chain(starting).any(|started| *started == pid)
@@ -55,15 +55,16 @@ impl Programs {
     }
 }
 
-/// Where a new program begins to run.
+/// Where a new program starts running.
 enum Start {
     AtGuest,
-    /// As a plain process that has left the family.
+    /// At home, as a native process that has left the family.
     AtHome,
 }
 
 impl HomeWarden {
-    /// Processes with a new program follow their family, or go on at home if they cannot or if the family splits.
+    /// Sends pending new programs to the family's guest. A program stays at home if it cannot be sent or if the family
+    /// splits.
     pub(super) async fn send_programs(&mut self) {
         while let Some((pid, task)) = self.programs.waiting.pop_front() {
             self.programs.starting = Some((pid, None));
@@ -72,11 +73,11 @@ impl HomeWarden {
             self.programs.starting = None;
             match sent {
                 Ok(Start::AtGuest) => continue,
-                Ok(Start::AtHome) => tracing::debug!(pid, "the new program splits off and stays at home"),
+                Ok(Start::AtHome) => tracing::debug!(pid, "the newly executed program leaves its family and stays at home"),
                 Err(reason) => {
-                    tracing::info!(pid, %reason, "the new program goes on at home");
+                    tracing::info!(pid, %reason, "the newly executed program cannot follow its family and continues at home");
                     if self.shared().is_open_in(pid) {
-                        self.summon("shared memory that it has left at home".into());
+                        self.summon("shared memory used by a program that stayed at home".into());
                     }
                 }
             }
@@ -87,7 +88,7 @@ impl HomeWarden {
     }
 
     async fn send_program(&mut self, pid: u32, task: Stopped) -> Result<Start, String> {
-        tracing::debug!(pid, moving = self.under_way.is_some(), "a new program");
+        tracing::debug!(pid, moving = self.under_way.is_some(), "a process of the family executed a new program");
         let ignores_trap = self.deputy.as_ref().is_some_and(|deputy| deputy.ignores_trap(pid));
         if let Some(deputy) = &mut self.deputy {
             deputy.forget(pid);
@@ -100,9 +101,9 @@ impl HomeWarden {
         let mut frozen = Frozen { pid, threads: vec![thread], waits: Waits::default() };
         let Some(foothold) = self.foothold else {
             frozen.thaw();
-            return Err("the family is at home".to_owned());
+            return Err("the family is already at home".to_owned());
         };
-        // The family and this warden are known by the first process, which therefore cannot become a family of its own.
+        // The first process identifies the family and this warden, so it cannot split off.
         let may_part = self.splits && pid != self.pid;
         if may_part && self.deputy.as_ref().is_some_and(|deputy| deputy.keeps_new_program(pid)) {
             plain(frozen);
@@ -113,7 +114,8 @@ impl HomeWarden {
             Ok((image, area)) => {
                 let taken = self.take_program(frozen, (&image, &area), foothold);
                 if taken.is_err() {
-                    // Its body runs at the guest, so what is here is no program any more. Gone by itself: so be it.
+                    // The body already runs at the guest, so the process here must not continue. It may have exited
+                    // already.
                     let _ = signal::kill(pid, libc::SIGKILL);
                 }
                 self.catch_up();
@@ -126,7 +128,7 @@ impl HomeWarden {
         }
     }
 
-    /// The new program's body runs at the guest: what is here becomes its deputy.
+    /// Turns the process at home into the deputy of the new program's body, which now runs at the guest.
     fn take_program(
         &mut self,
         frozen: Frozen,
@@ -153,14 +155,14 @@ impl HomeWarden {
         }
         let taken = foothold.range();
         if layout.vmas.iter().any(|vma| vma.start < taken.end && taken.start < vma.end) {
-            return Err("the new program uses homing's addresses".to_owned());
+            return Err("the new program has a mapping in homing's reserved address range".to_owned());
         }
         let area = HealingArea::find(pid).map_err(describe)?;
         let transfer = self.next_transfer();
         self.programs.starting = Some((pid, Some(transfer)));
         let rest = self.bulk()?.rest(transfer, vec![(source(pid, Some(&area), None), layout.clone())]);
         let image = capture(frozen, layout, Access::Healing(&area), &self.waiter).map_err(describe)?;
-        let guest = self.guests.at(self.residence().runs_at()).ok_or("the family is at home")?.number;
+        let guest = self.guests.at(self.residence().runs_at()).ok_or("the family is not running on a guest")?.number;
         let (_, sum) = self.sent(rest).await?;
         self.bulk()?.settle();
         let digest = sum.with(&image).map(Digest).map_err(describe)?;
@@ -177,7 +179,7 @@ impl HomeWarden {
     }
 }
 
-/// Lets a process go that has become a plain program of its own.
+/// Releases a process that has left the family to run natively.
 pub(super) fn plain(frozen: Frozen) {
     for thread in &frozen.threads {
         let _ = thread.task.set_options(migration::sys::ptrace::OPTIONS);

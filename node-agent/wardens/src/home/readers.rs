@@ -1,5 +1,5 @@
-//! Files that a program reads through its memory while others may write them. Away from home its pages are copies, so the program
-//! comes home when such a file is about to change, or has changed. [`Leases`] says which writers wait for that.
+//! Handles mapped files that other processes may write. At a guest the mapped pages are copies, so the program comes
+//! home when such a file is about to change or has changed. [`Leases`] decides which writers block until then.
 
 use std::collections::HashSet;
 use std::io;
@@ -13,19 +13,19 @@ use super::HomeWarden;
 use super::events::Event;
 use crate::common::describe;
 
-/// Why a process cannot leave for a file that it reads through its memory.
+/// Returns the reason why a mapped file prevents a process from migrating, if any.
 ///
 /// # Errors
-/// When it is gone.
+/// Fails if the process has exited.
 pub(super) fn tie(pid: u32) -> io::Result<Option<String>> {
-    // Where root may not open a file but can see it, as on NFS, its pages are read through the mapping.
+    // If root can stat a file but not open it, as on NFS, its pages are read through the mapping.
     if let Some(name) = denied(pid, |file| file.metadata().map(drop))? {
         return Ok(Some(format!("{name}: a mapped file that root may not read")));
     }
     Ok(Leases::find_written(pid)?.map(|name| format!("{name}: a mapped file that is open for writing")))
 }
 
-/// A mapped file to which root is denied this access.
+/// Returns the name of a mapped file for which `access` fails with a permission error.
 fn denied(pid: u32, access: impl Fn(Pinned) -> io::Result<()>) -> io::Result<Option<String>> {
     let mut seen = HashSet::new();
     let files = procfs::maps(pid)?.into_iter().filter(|map| map.inode != 0);
@@ -38,12 +38,12 @@ fn denied(pid: u32, access: impl Fn(Pinned) -> io::Result<()>) -> io::Result<Opt
 }
 
 impl HomeWarden {
-    /// The leases of the family, which its deputies take over when it leaves.
+    /// Returns the family's file leases, which its deputies take over when it leaves.
     pub(super) fn leases(&mut self) -> &mut Leases {
         self.deputy.as_mut().map_or(&mut self.leases, Deputy::leases)
     }
 
-    /// Hears from now on of whoever wants to write a file that is kept.
+    /// Starts listening for SIGIO, which signals that a process wants to write a leased file.
     pub(super) fn hear_of_writers(&self) -> Result<(), String> {
         let mut writers = signal(SignalKind::io()).map_err(describe)?;
         let events = self.events.clone();
@@ -55,17 +55,17 @@ impl HomeWarden {
         Ok(())
     }
 
-    /// Keeps what the program reads through its memory, which is about to be copied.
+    /// Takes leases on the program's mapped files, whose pages are about to be copied.
     pub(super) fn keep_files(&mut self) -> Result<(), String> {
         for pid in self.sharers.pids.clone() {
-            // Of one that has ended nothing moves.
+            // Skip a process that has exited.
             let kept = self.leases().keep(pid).unwrap_or(Ok(()));
             kept.map_err(|name| format!("{name}: a mapped file that is open for writing"))?;
         }
         Ok(())
     }
 
-    /// The program has mapped another file while it is away.
+    /// Takes leases after the program has mapped another file while away.
     pub(super) fn keep_new_files(&mut self, pid: u32) {
         self.hear_of_openings();
         if self.under_way.is_none() && self.shared().has_grown() {
@@ -76,14 +76,15 @@ impl HomeWarden {
         }
     }
 
-    /// A page could not be read: of a process that has just ended, or of a file that the program alone may read.
+    /// Handles a page that could not be read, because its process has just exited or because only the program may read
+    /// the file. The latter triggers a recall.
     pub(super) fn look_for_unreadable(&mut self, pid: u32) {
         if self.takes_back() && matches!(denied(pid, |file| file.open(false).map(drop)), Ok(Some(_))) {
             self.summon("a mapped file that root may not read".into());
         }
     }
 
-    /// A process has ended or called `exec`, and its mappings are gone.
+    /// Releases the leases that are no longer needed after a process has exited or called `exec`.
     pub(super) fn release_leases(&mut self) {
         if self.leases().has_leases()
             && let Some(deputy) = &mut self.deputy
@@ -92,7 +93,7 @@ impl HomeWarden {
         }
     }
 
-    /// Handles SIGIO. The file may be one that the family had mapped only in a process that has ended since.
+    /// Handles SIGIO. The file may have been mapped only by a process that has exited since.
     pub(super) fn on_writer(&mut self) {
         if let Some(deputy) = &mut self.deputy {
             deputy.release_unmapped_files();
@@ -102,7 +103,7 @@ impl HomeWarden {
         }
     }
 
-    /// Somebody writes a file that the program reads through its memory, or is about to.
+    /// Handles a write, or an imminent write, to a file that the program has mapped.
     fn is_written_to(&mut self) {
         let is_at_home = !self.is_away() && self.under_way.is_none();
         if is_at_home || !self.takes_back() {

@@ -1,4 +1,4 @@
-//! From a guest to home: the deputies become the program again.
+//! The steps of a migration from a guest to home, in which the deputies become the program again.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -28,10 +28,10 @@ use crate::handoff::ToGuest;
 use crate::memory::Plan;
 
 impl HomeWarden {
-    /// Memory may come home: over a connection that is dialled here, since home may be where nobody can dial it.
+    /// Prepares to receive memory. Home opens the connection itself, because it may not be reachable from outside.
     pub(super) async fn expect_memory(&mut self) -> Result<(), String> {
         let transfer = self.under_way()?.transfer;
-        let present = self.present().ok_or("the family is at home")?;
+        let present = self.present().ok_or("the family is already at home")?;
         let (guest, way_back) = (present.accept.key, present.way_back());
         let connection = present.connection.clone();
         let bulk = self.bulk()?;
@@ -42,17 +42,17 @@ impl HomeWarden {
             let dialled = bulk.dial(way_back, guest);
             match self.sent(dialled).await {
                 Ok(()) => pages = DIALLED_BY_HOME,
-                Err(reason) => tracing::info!(reason, "the guest has to dial home for its memory"),
+                Err(reason) => tracing::info!(reason, "cannot connect to the guest to fetch memory; the guest must connect to home instead"),
             }
         }
         self.under_way()?.pages = Some(pages);
         Ok(())
     }
 
-    /// The bodies stand still: no call is executed at home any more.
+    /// Stops the deputies from executing calls, now that the bodies are frozen.
     pub(super) fn recall_deputies(&mut self, guest: u64) -> Result<(), String> {
-        self.deputy.as_mut().ok_or("no deputies")?.recall().map_err(describe)?;
-        // Who has died meanwhile has no place at home any more.
+        self.deputy.as_mut().ok_or("the family has no deputy processes at home")?.recall().map_err(describe)?;
+        // Processes that have died in the meantime must not be restored at home.
         self.reap();
         self.effects();
         for pid in std::mem::take(&mut self.gone) {
@@ -61,15 +61,16 @@ impl HomeWarden {
         Ok(())
     }
 
-    /// The memory is in place, and every thread at home is at hand; none runs yet.
+    /// Waits until the memory has arrived and been verified, and until every thread at home is stopped and ready. No
+    /// thread runs yet.
     pub(super) async fn bring_home(&mut self, whole: Digest) -> Result<(), String> {
         let moving = self.under_way()?;
         let (transfer, family) = (moving.transfer, moving.family.clone());
         let received = self.bulk()?.received(transfer);
-        // Nobody else notices when the connection for pages is gone while the guest warden is there.
+        // Use a timeout, because nothing else detects a broken memory connection while the guest warden is alive.
         let progress = Arc::clone(&self.progress);
         let sum = while_it_moves(STEP_LIMIT, 1, || progress.get().1, self.sent(received)).await;
-        let sum = sum.ok_or_else(|| format!("no memory has come for {} s", STEP_LIMIT.as_secs()))??;
+        let sum = sum.ok_or_else(|| format!("no memory has arrived from the guest for {} s", STEP_LIMIT.as_secs()))??;
         if sum.with(&family).map(Digest).map_err(describe)? != whole {
             return Err(NOT_AS_SENT.to_owned());
         }
@@ -85,13 +86,13 @@ impl HomeWarden {
     /// Checks that the deputies can take over the family's threads and signals.
     async fn check_deputies(&mut self, family: &FamilyImage) -> Result<(), String> {
         self.agree(family).await?;
-        // One that were missing when the others are let go would stay behind, stopped.
-        self.until_none("threads at home are not at hand", Deputy::absent).await?;
-        self.deputy.as_ref().ok_or("no deputies")?.check_room_for_signals(family)
+        // A thread that is not ready when the others are released would stay stopped forever.
+        self.until_none("some threads at home did not stop in time", Deputy::absent).await?;
+        self.deputy.as_ref().ok_or("the family has no deputy processes at home")?.check_room_for_signals(family)
     }
 
     pub(super) fn let_all_go(&mut self) -> Result<(), String> {
-        let foothold = self.foothold.ok_or("the family is not away")?;
+        let foothold = self.foothold.ok_or("the family is already at home")?;
         self.shared().trim();
         let mut waits = Vec::new();
         for mut image in std::mem::take(&mut self.under_way()?.family).processes {
@@ -103,13 +104,14 @@ impl HomeWarden {
         Ok(())
     }
 
-    /// The family is plain at home.
+    /// Clears the remote state once the family runs natively at home.
     pub(super) fn be_home(&mut self) {
         self.deputy = None;
         self.foothold = None;
         self.openings = Openings::default();
         if let Some(bulk) = &self.bulk {
-            // To the next warden this one must not look like a stranger who has the shared memory open.
+            // Close the transfer's files, or the next warden would see this one as an outsider that has the shared
+            // memory open.
             bulk.expect(self.transfers + 1);
         }
         self.staging.clear();
@@ -117,7 +119,7 @@ impl HomeWarden {
         self.lines.end();
     }
 
-    /// The family does not come home after all: its deputies execute calls again.
+    /// Aborts a migration home, so that the deputies execute calls again.
     pub(super) fn keep_deputies(&mut self) {
         if let Some(deputy) = &mut self.deputy {
             deputy.go_on();
@@ -126,7 +128,8 @@ impl HomeWarden {
         self.effects();
     }
 
-    /// Lets one process be plain again. It is home's already, so whatever becomes of it, the others go on.
+    /// Restores one process and lets it run natively. The migration is already committed, so the others continue even
+    /// if this fails.
     fn let_go(&mut self, mut image: ProcessImage, foothold: Foothold) {
         let Some(deputy) = &mut self.deputy else { return };
         let pid = image.pid;
@@ -134,24 +137,24 @@ impl HomeWarden {
         deputy.hand_over_signals(&mut image);
         match homecoming::let_go(image, threads, foothold, &self.waiter) {
             Ok(()) => {}
-            // Killed just now.
+            // The process was killed just now.
             Err(BuildError::Trace(TraceError::Died(_))) if how_it_ended(pid).is_some() => {}
             Err(error) => {
-                tracing::error!(pid, error = describe(error), "a process that is half at home ends");
-                // Gone by itself, then.
+                tracing::error!(pid, error = describe(error), "cannot restore the process at home; killing it");
+                // The process may have exited already.
                 let _ = signal::kill(pid, libc::SIGKILL);
             }
         }
     }
 
-    /// Gives a deputy the mappings that memory on its way home needs: room aside while its body runs, the body's own
-    /// mappings once that stands still.
+    /// Sets up the mappings that a deputy needs for incoming memory: staging mappings while the body runs, and the
+    /// body's own mappings once it is frozen.
     pub(super) fn lay_out(&mut self, order: Order) {
         if let Some((memory, _)) = order.plan.shared() {
             let gone: Vec<_> = order.plan.gone.iter().map(|run| run.start..run.end()).collect();
             let place = match self.is_coming_home() {
                 true => self.shared().place(memory, order.plan.fresh, &gone).map_err(describe),
-                false => Err("the family does not come home".to_owned()),
+                false => Err("no migration home is in progress".to_owned()),
             };
             let target = place.map(|file| file.map(|memory| Target { memory, uffd: None, staged: None }));
             let _ = order.done.send(target);
@@ -159,8 +162,8 @@ impl HomeWarden {
         }
         let Order { pid, plan: Plan { layout, fresh, gone, still }, done, transfer: _ } = order;
         if !self.is_coming_home() {
-            // Of a return that was called off; its deputies are at work again.
-            let _ = done.send(Err("the family does not come home".to_owned()));
+            // The request belongs to an aborted migration, and the deputies are executing calls again.
+            let _ = done.send(Err("no migration home is in progress".to_owned()));
             return;
         }
         let result = self.make_place(pid, still, |home, task| {
@@ -183,16 +186,16 @@ impl HomeWarden {
         }
         let result = match result {
             Err(reason) if !still && self.has_ended(pid) => {
-                tracing::debug!(pid, reason, "what has ended needs no memory");
+                tracing::debug!(pid, reason, "skipping the memory of a process that has exited");
                 Ok(None)
             }
             other => other.map(Some),
         };
-        // A transfer that was given up does not want to know.
+        // The receiver is gone if the transfer was cancelled.
         let _ = done.send(result);
     }
 
-    /// Whether this process was one of the family's, and is no more: a process between two programs still is.
+    /// Returns whether a process of the family has exited. One that is in the middle of `execve` has not.
     fn has_ended(&mut self, pid: u32) -> bool {
         self.reap();
         !self.programs.concern(pid) && self.deputy.as_ref().is_some_and(|deputy| !deputy.is_alive(pid))
@@ -207,10 +210,10 @@ impl HomeWarden {
             migration::process::tracee::Stopped,
         ) -> Result<migration::process::tracee::Stopped, BuildError>,
     ) -> Result<Target, String> {
-        let foothold = self.foothold.ok_or("the family is not away")?;
+        let foothold = self.foothold.ok_or("the family is already at home")?;
         let staging = self.staging.entry(pid).or_default();
         let place = Tools { foothold, staging, waiter: &self.waiter };
-        let deputy = self.deputy.as_mut().ok_or("no deputies")?;
+        let deputy = self.deputy.as_mut().ok_or("the family has no deputy processes at home")?;
         deputy.with_thread(pid, |task| work(place, task)).map_err(describe)?;
         let staged = (!still).then(|| self.staging.get(&pid).map(|staging| staging.pieces()));
         let path = format!("/proc/{pid}/mem");
@@ -218,7 +221,7 @@ impl HomeWarden {
         Ok(Target { memory, uffd: None, staged: staged.flatten() })
     }
 
-    /// The family does not come home: what is there of it already is of no use.
+    /// Frees the staged memory of an aborted migration home.
     fn clear_stage(&mut self) {
         let Some(foothold) = self.foothold else { return };
         if let Some(bulk) = &self.bulk {
@@ -233,13 +236,14 @@ impl HomeWarden {
                 remote.release()
             });
             if let Err(error) = cleared {
-                tracing::warn!(pid, %error, "memory that came home for nothing stays until the deputy ends");
+                tracing::warn!(pid, %error, "cannot free the memory of an aborted migration; it stays allocated until the deputy \
+                 exits");
             }
         }
     }
 }
 
-/// Starts the process that ends these calls at their deadlines. It may outlive the warden.
+/// Starts the helper process that ends these blocked calls at their deadlines. It may outlive the warden.
 pub(super) fn end_in_time(waits: &[TimedWait]) {
     if waits.is_empty() {
         return;
@@ -247,11 +251,11 @@ pub(super) fn end_in_time(waits: &[TimedWait]) {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("homing").arg(timeouts::VERB).args(waits.iter().map(TimedWait::to_string));
     if let Err(error) = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
-        tracing::warn!(%error, "the timeouts of waiting calls start again");
+        tracing::warn!(%error, "cannot start the timeout helper; blocked system calls restart with their full timeout");
     }
 }
 
-/// What laying out needs of the warden.
+/// The warden state that is needed to set up a deputy's mappings.
 struct Tools<'a> {
     foothold: Foothold,
     staging: &'a mut Staging,

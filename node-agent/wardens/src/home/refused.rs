@@ -1,18 +1,18 @@
-//! Calls that the family's guests have refused, as home remembers them over its moves.
+//! Counts the system calls that the family's guests have refused, across migrations.
 
 use std::collections::BTreeMap;
 
-/// By name.
+/// Counts of refused calls, by call name.
 #[derive(Debug, Default)]
 pub(super) struct Refused {
-    /// By guest wardens that are gone.
+    /// Totals from earlier guest wardens.
     before: BTreeMap<String, u64>,
-    /// By the one of this number.
+    /// The number of the current guest warden, and its counts.
     now: (u64, Vec<(String, u64)>),
 }
 
 impl Refused {
-    /// What a guest warden has counted so far.
+    /// Replaces the counts of a guest warden with its latest report.
     pub(super) fn update(&mut self, peer: u64, mut counts: Vec<(String, u64)>) {
         counts.retain(|(name, _)| name.len() <= NAME_BYTES_MAX);
         counts.truncate(NAMES_MAX);
@@ -24,7 +24,7 @@ impl Refused {
         self.now = (peer, counts);
     }
 
-    /// All of them, by name.
+    /// Returns the total counts, by call name.
     pub(super) fn total(&self) -> Vec<(String, u64)> {
         let mut total = self.before.clone();
         for (name, count) in &self.now.1 {
@@ -34,7 +34,7 @@ impl Refused {
     }
 }
 
-/// The names and counts are what guests say.
+/// Adds to a count. Names and counts come from guests, so both are bounded.
 fn add(counts: &mut BTreeMap<String, u64>, name: String, count: u64) {
     if counts.len() >= NAMES_MAX && !counts.contains_key(&name) {
         return;
@@ -43,10 +43,10 @@ fn add(counts: &mut BTreeMap<String, u64>, name: String, count: u64) {
     *sum = sum.saturating_add(count);
 }
 
-/// More than any kernel has calls.
+/// Maximum number of distinct names, more than any kernel has system calls.
 const NAMES_MAX: usize = 1024;
 
-/// More than the name of any call has.
+/// Maximum length of a name, longer than that of any system call.
 const NAME_BYTES_MAX: usize = 64;
 
 #[cfg(test)]

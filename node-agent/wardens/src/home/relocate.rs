@@ -1,4 +1,5 @@
-//! A move, from the order to its outcome: what [`Residence`](ipc_home::residence) wants is done, one deed after the other.
+//! Drives one migration from request to outcome, by performing the actions of the [placement](ipc_home::residence)
+//! state machine in order.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -21,44 +22,44 @@ use crate::control::{Accept, MoveReport};
 use crate::decide::{HomeAction, HomeEvent};
 use crate::fail;
 
-/// What is known of a move that is under way, besides how far it is.
+/// The data of a migration in progress, apart from its phase.
 pub(super) struct Move {
-    /// Where the family was when it was ordered.
+    /// The source location.
     from: Seat,
-    /// Where it was ordered to.
+    /// The destination.
     pub(super) to: Seat,
-    /// Stands in every frame of memory.
+    /// Transfer ID, included in every memory frame.
     pub(super) transfer: u64,
-    /// Where the memory goes.
+    /// Address of the memory receiver.
     pub(super) pages: Option<SocketAddr>,
-    /// What was sent so far.
+    /// Statistics of the memory sent so far.
     pub(super) sent: Sent,
-    /// What there is of a program that leaves home.
+    /// The processes that are leaving home, if home is the source.
     pub(super) leaving: Leaving,
-    /// On the processes that leave home.
+    /// Claims on the processes that are leaving home.
     pub(super) claims: Claims,
-    /// The family as it was captured.
+    /// The captured image of the family.
     pub(super) family: FamilyImage,
-    /// What a seat is doing, if something waits for it.
+    /// The request in progress and its recipient, if a reply is awaited.
     step: Option<(Seat, Ask)>,
-    /// Lasting calls that were executed for the seat that it leaves.
+    /// Number of calls with lasting side effects that were executed before the commit.
     effects_before: u64,
-    /// Why a step failed.
+    /// The error message of the failed step.
     trouble: String,
     started: Instant,
-    /// The family is being stopped.
+    /// When the freeze started.
     stopped: Option<Instant>,
     over: Option<Instant>,
 }
 
 impl HomeWarden {
-    /// Moves the family to a guest, or home; everything else that happens meanwhile is done.
+    /// Migrates the family to a guest or home, handling other events in the meantime.
     pub(super) async fn relocate(&mut self, to: Option<(&str, Accept)>) -> Result<MoveReport, String> {
         let _hurry = Hurry::begin();
         self.under_way = Some(Move::begin(self.residence().seat(), self.next_transfer()));
         let node = to.as_ref().map_or(self.settings.node_name.clone(), |(node, _)| (*node).to_owned());
         let moved = self.go_to(to).await;
-        // Those that were not dismissed are gone.
+        // Any other guest warden that was not dismissed has died.
         self.guests.forget_others(self.present().map(|guest| guest.number));
         let done = self.under_way.take();
         self.catch_up();
@@ -71,7 +72,7 @@ impl HomeWarden {
     async fn go_to(&mut self, to: Option<(&str, Accept)>) -> Result<(), String> {
         self.fold_ways().await?;
         let seat = match to {
-            // Every return passes here, whatever has asked for it.
+            // Every migration home passes this check, whatever requested it.
             None if !self.takes_back() => return Err(CONFINED.to_owned()),
             None => Seat::Home,
             Some((node, accept)) => self.dial(node, accept).await?,
@@ -88,7 +89,7 @@ impl HomeWarden {
                 if let Some(outcome) = outcome.take() {
                     return outcome;
                 }
-                // What it has said was no answer.
+                // The last message was not a valid reply to the pending request.
                 let (seat, ask) = self.residence().asked().ok_or(NOTHING)?;
                 self.decide(HomeEvent::Failed(seat, ask));
                 continue;
@@ -113,13 +114,13 @@ impl HomeWarden {
         }
     }
 
-    /// Has a seat do something, unless that is not wanted any more.
+    /// Executes a request at a location, unless it has been superseded.
     async fn tell(&mut self, seat: Seat, ask: Ask) {
         let is_awaited = !matches!(ask, Ask::Discard(_));
         if is_awaited && !self.decisions.awaits(seat, ask) {
             return;
         }
-        tracing::debug!(?seat, ?ask, "told");
+        tracing::debug!(?seat, ?ask, "starting a migration step");
         fail::pass("home", &format!("to {}", ask.name()));
         if let Some(moving) = &mut self.under_way {
             moving.asked(seat, ask);
@@ -139,31 +140,31 @@ impl HomeWarden {
             Ok(Some(answer)) => {
                 self.decide(HomeEvent::Heard(seat, answer));
             }
-            // Something has overtaken it, which is the reason of what follows.
+            // The request was superseded, and the superseding event determines the outcome.
             Err(reason) if is_awaited && !self.decisions.awaits(seat, ask) => {
-                tracing::debug!(?seat, ?ask, reason, "overtaken");
+                tracing::debug!(?seat, ?ask, reason, "the migration step was superseded");
             }
             Err(reason) => {
-                tracing::info!(?seat, ?ask, reason, "a step of a move failed");
+                tracing::info!(?seat, ?ask, reason, "a migration step failed");
                 self.trouble(reason);
                 self.decide(HomeEvent::Failed(seat, ask));
             }
         }
     }
 
-    /// Whether what is being done for the family is not wanted any more: its body is gone, or something has overtaken the
-    /// step of the move. A new program that is on its way meanwhile is not concerned by that.
+    /// Returns whether the current operation is cancelled, because the body is lost or the migration step was
+    /// superseded. A superseded step does not cancel a new program that is being sent.
     pub(super) fn is_in_vain(&self) -> bool {
         let step =
             self.under_way.as_ref().filter(|_| !self.programs.are_starting()).and_then(|moving| moving.step);
         self.residence().is_lost() || step.is_some_and(|(seat, ask)| !self.decisions.awaits(seat, ask))
     }
 
-    /// The family counts there from now on; it has not been told yet.
+    /// Records the commit, before the destination is told to start.
     fn commit(&mut self, epoch: Epoch) {
         if let Err(error) = self.note_commit(epoch) {
-            // The record covers the epoch: only whoever reads the file is misled.
-            tracing::warn!(error = describe(error), "the record does not tell which epoch counts");
+            // The epoch is already reserved on disk, so the failure only misleads readers of the file.
+            tracing::warn!(error = describe(error), "cannot write the committed epoch to the epoch file");
         }
         let executed = self.deputy.as_ref().map_or(0, Deputy::lasting_calls);
         if let Some(moving) = &mut self.under_way {
@@ -172,7 +173,7 @@ impl HomeWarden {
         fail::pass("home", "committed");
     }
 
-    /// It runs there, and nothing is left where it was.
+    /// Completes a migration once the family runs at the destination and the source has been released.
     async fn arrived(&mut self) -> Result<(), String> {
         let Move { from, effects_before, .. } = *self.under_way()?;
         self.effects_before = effects_before;
@@ -182,22 +183,23 @@ impl HomeWarden {
         };
         let (key, pages) = (guest.accept.key, guest.pages.map(|pages| guest.reach(pages)));
         self.goes_on();
-        // A family that has left home has sent its memory from here.
+        // Connect for sending new programs. After a migration from home, that connection already exists.
         if let (Seat::Guest(_), Some(pages)) = (from, pages) {
             let dialled = self.bulk()?.dial(pages, key);
             if let Err(reason) = self.sent(dialled).await {
-                tracing::warn!(reason, "new programs of the family will stay at home");
+                tracing::warn!(reason, "cannot open the memory connection to the guest; programs that the family executes \
+                 will stay at home");
             }
         }
         Ok(())
     }
 
-    /// The move that is under way.
+    /// Returns the migration in progress.
     pub(super) fn under_way(&mut self) -> Result<&mut Move, String> {
         self.under_way.as_mut().ok_or_else(|| NOTHING.to_owned())
     }
 
-    /// Whether the family is on its way home, and not called off.
+    /// Returns whether a migration home is in progress.
     pub(super) fn is_coming_home(&self) -> bool {
         self.residence().destination() == Some(Seat::Home)
     }
@@ -205,14 +207,14 @@ impl HomeWarden {
     fn words(&self, reason: Reason) -> String {
         match (reason, &self.under_way) {
             (Reason::Busy, _) => "busy: moving".to_owned(),
-            (Reason::AlreadyThere, _) => "the family is there already".to_owned(),
-            (Reason::Lost, _) => "the family is lost".to_owned(),
+            (Reason::AlreadyThere, _) => "the family is already on that node".to_owned(),
+            (Reason::Lost, _) => "the family has been lost with its guest".to_owned(),
             (Reason::Gone(_), _) => GONE.to_owned(),
             (_, moving) => moving.as_ref().map_or_else(String::new, |moving| moving.trouble.clone()),
         }
     }
 
-    /// Keeps what went wrong, for the outcome.
+    /// Stores the error message for the migration's outcome.
     pub(super) fn trouble(&mut self, reason: String) {
         if let Some(moving) = &mut self.under_way {
             moving.trouble = reason;
@@ -255,4 +257,4 @@ impl Move {
     }
 }
 
-const NOTHING: &str = "no move is under way";
+const NOTHING: &str = "no migration is in progress";

@@ -1,4 +1,5 @@
-//! Shared memory beyond its mappings: the guest gives back what nobody can reach, and home fetches what outlives the family.
+//! Manages the lifetime of shared memory: the guest frees unreachable objects, and home fetches those that outlive the
+//! family.
 
 use std::os::unix::fs::FileExt;
 
@@ -12,29 +13,31 @@ use crate::common::describe;
 use crate::handoff::{Stretch, ToGuest, ToHome};
 
 impl HomeWarden {
-    /// Tells the guest what lives by its mappings alone. Not while memory is being sent.
+    /// Tells the guest which objects are kept alive only by their mappings. Must not be called while memory is being
+    /// sent.
     pub(super) fn sweep_shared(&mut self) {
         let family: Vec<u32> = self.deputy.iter().flat_map(Deputy::pids).collect();
         let unreachable = self.shared().unreachable(&family);
         if let Some(guest) =
             self.present().filter(|guest| guest.terms.shares_memory && !unreachable.is_empty())
         {
-            // One that is gone has nothing to give back.
+            // A dismissed guest warden has nothing to free.
             let _ = self.guests.say(guest.number, ToGuest::Release(unreachable));
         }
     }
 
-    /// The family has ended at this guest. Whoever opens what it has left waits until this warden is done.
+    /// Fetches the shared memory that outlives a family that has exited at this guest. Processes that open it block
+    /// until this is done.
     pub(super) async fn fetch_outliving(&mut self, guest: u64) {
         for (memory, bytes) in self.shared().outliving() {
             if let Err(reason) = self.fetch_shared(guest, memory, bytes).await {
                 self.leave(
                     LOST_FILE,
-                    &format!("what it wrote to shared memory did not all come home: {reason}"),
+                    &format!("some of the data that it wrote to shared memory could not be copied home: {reason}"),
                 );
             }
         }
-        // Those who wait go on.
+        // Unblock the processes that are waiting to open it.
         (self.openings, *self.shared()) = Default::default();
     }
 

@@ -1,4 +1,4 @@
-//! What the agent is told: offers and status.
+//! Builds the offers, status reports and failure messages for the agent.
 
 use std::io;
 use std::path::Path;
@@ -47,7 +47,7 @@ impl HomeWarden {
         }
     }
 
-    /// What the family needs, or why it cannot move. Nothing is stopped for it.
+    /// Returns the family's resource needs, or the reasons why it cannot migrate. No process is stopped for this.
     async fn needs(&mut self) -> Result<Needs, Vec<String>> {
         let unreadable = |error: std::io::Error| vec![explain(self.living(), describe(error))];
         let pid = self.living();
@@ -72,7 +72,7 @@ impl HomeWarden {
             let ties = match self.ties(other).await {
                 Ok(ties) => ties,
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(unreadable(error)),
-                // One that has ended shares nothing any more.
+                // A process that has exited no longer shares anything.
                 Err(_) => continue,
             };
             if !ties.is_empty() && self.has_dropped_out(other) {
@@ -86,22 +86,22 @@ impl HomeWarden {
         }
         if sharers.shares_memory() {
             reasons.extend(sharers.obstacles());
-            // Each of them counts what it has touched of it.
+            // Each process's footprint includes the shared pages that it touched, so count those only once.
             let counted: u64 =
                 sharers.pids.iter().map(|pid| Footprint::of(*pid).unwrap_or_default().shared_bytes).sum();
             needs.memory_bytes = needs.memory_bytes.saturating_sub(counted) + sharers.shared_bytes();
         }
         if !reasons.is_empty() {
-            // The tracer or the userfaultfd may be those of a migration that has begun meanwhile.
+            // The tracer or userfaultfd that was found may belong to a migration that has started in the meantime.
             claims::check(&sharers.pids).map_err(|busy| vec![busy.to_string()])?;
         }
         self.sharers = sharers;
         if reasons.is_empty() { Ok(needs) } else { Err(reasons) }
     }
 
-    /// What keeps one process from leaving.
+    /// Returns the reasons why one process cannot leave home.
     async fn ties(&self, pid: u32) -> io::Result<Vec<String>> {
-        // On another thread, so that the agent is sent progress reports while a large family is inspected.
+        // Inspect on another thread, so that progress reports to the agent continue for a large family.
         let inspection = tokio::task::spawn_blocking(move || ties(pid));
         let mut reasons = tokio::time::timeout(INSPECTION_MAX, inspection).await???;
         if let Some(bounds) = self.bounds_at_home()? {
@@ -112,21 +112,21 @@ impl HomeWarden {
         Ok(reasons)
     }
 
-    /// What keeps a process from being of one family with the first.
+    /// Returns the reasons why a process cannot be in the same family as the first process.
     pub(super) fn differences(&self, pid: u32) -> io::Result<Vec<String>> {
         let (mut reasons, wardens) = (Vec::new(), self.settings.control.parent().unwrap_or(Path::new("/")));
         if pid != self.pid {
             if procfs::user_of(pid)? != procfs::user_of(self.pid)? {
-                reasons.push("it is another user's".to_owned());
+                reasons.push("it belongs to another user".to_owned());
             }
             if confined::bounds(wardens, pid)? != self.bounds_at_home()? {
-                reasons.push("it is confined in another way".to_owned());
+                reasons.push("it has different confinement settings".to_owned());
             }
         }
         Ok(reasons)
     }
 
-    /// A reason of a process that others cannot leave behind.
+    /// Formats a reason why a process cannot leave, naming the process if it is not the first.
     pub(super) fn of_sharer(&self, pid: u32, reason: &str) -> String {
         if pid == self.pid {
             return reason.to_owned();
@@ -135,13 +135,13 @@ impl HomeWarden {
         format!("it shares memory with process {pid} ({name}), which cannot leave: {reason}")
     }
 
-    /// The process that stands for the family: its first, or another one if that has ended.
+    /// Returns the process that represents the family: the first one, or another if the first has exited.
     fn living(&self) -> u32 {
         let pids = || self.deputy.iter().flat_map(Deputy::pids);
         pids().find(|pid| *pid == self.pid).or_else(|| pids().next()).unwrap_or(self.pid)
     }
 
-    /// All processes of the family; at home those that would leave together.
+    /// Returns all processes of the family. At home, these are the processes that would leave together.
     pub(super) fn pids(&self) -> Vec<u32> {
         match &self.deputy {
             Some(deputy) => deputy.pids().collect(),
@@ -150,31 +150,31 @@ impl HomeWarden {
         }
     }
 
-    /// What the family has left behind since it came to where it is.
+    /// Returns the number of calls with lasting side effects since the last migration.
     fn left_behind(&self) -> u64 {
         self.deputy.as_ref().map_or(0, |deputy| deputy.lasting_calls().saturating_sub(self.effects_before))
     }
 
-    /// All that programs can use here, or what the program was started for.
+    /// Returns the CPU features that the family needs: those of its CPU level, or else all that home has.
     fn cpu(&self) -> CpuNeeds {
         let all = machine::proc::cpu().as_listed();
         if let Some(level) = self.level() { level.part_of(all) } else { all }
     }
 
-    /// The level that the program was started with.
+    /// Returns the CPU level that the program was started with.
     fn level(&self) -> Option<Level> {
-        // Without an answer it needs all that home has.
+        // If the level is unknown, the program needs all of home's features.
         if self.deputy.is_some() { self.level } else { common_level(&self.pids()).unwrap_or_default() }
     }
 
-    /// How the program was confined when it was started.
+    /// Returns the restrictions that the program was started with, if it is confined.
     pub(super) fn bounds_at_home(&self) -> io::Result<Option<Bounds>> {
         confined::bounds(self.settings.control.parent().unwrap_or(Path::new("/")), self.pid)
     }
 
-    /// A step has failed.
+    /// Builds the reply for a failed request.
     pub(super) fn failure(&self, reason: String) -> FromWarden {
-        // Without its body what is left at home is about to end.
+        // If the body is lost, the deputies at home are about to exit.
         let goes_on = how_it_ended(self.living()).is_none() && !self.residence().is_lost();
         FromWarden::Failed { goes_on, reason: explain(self.living(), reason).into() }
     }
@@ -223,7 +223,7 @@ impl HomeWarden {
 }
 
 impl HomeWarden {
-    /// By guests, which know no such call, and here, because the family is confined.
+    /// Returns the calls refused by guests as unsupported, and those refused at home because the family is confined.
     fn refused_calls(&self) -> Vec<(String, u64)> {
         let here = self.deputy.iter().flat_map(Deputy::refused);
         self.refused.total().into_iter().chain(here.map(|(name, count)| (name.to_owned(), count))).collect()
@@ -235,7 +235,7 @@ fn explain(pid: u32, reason: String) -> String {
     how_it_ended(pid).map_or(reason, |how| format!("process {pid} {how} while it was being moved"))
 }
 
-/// How a process has ended, in words; `None` if it has not.
+/// Describes how a process exited, or returns `None` if it is still alive.
 pub(super) fn how_it_ended(pid: u32) -> Option<String> {
     let Ok(state) = procfs::state(&pid.to_string()) else { return Some("ended".to_owned()) };
     if !matches!(state, 'Z' | 'X') {
@@ -254,30 +254,30 @@ const EXIT_STATUS_FIELD: usize = 52;
 pub(super) fn ties(pid: u32) -> std::io::Result<Vec<String>> {
     let mut reasons = obstacles::of(pid)?;
     reasons.extend(layout::read(pid, &Side::Home)?.1.iter().map(ToString::to_string));
-    // A file that it writes through its memory is named already.
+    // A file with a writable shared mapping has already been reported above.
     if reasons.is_empty() {
         reasons.extend(readers::tie(pid)?);
     }
     Ok(reasons)
 }
 
-/// A child of vfork(2) that has not started its program by then may never do so.
+/// How long to wait for a vfork(2) child to call `execve`. One that takes longer may never do so.
 const VFORK_PATIENCE: Duration = Duration::from_secs(1);
 
-/// For one process, whose mapped files may be on a file system that does not answer.
+/// Timeout for inspecting one process, whose mapped files may be on an unresponsive file system.
 const INSPECTION_MAX: Duration = Duration::from_secs(30);
 
-/// Between two looks at it.
+/// Interval between checks of a vfork child.
 const VFORK_LOOK: Duration = Duration::from_millis(5);
 
-/// How much a program gives way to others, by its first thread. No guest has it go before others.
+/// Returns the nice value of a program's first thread, clamped so that a guest never raises its priority.
 fn nice(pid: u32) -> u8 {
     let of = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let nice = of.and_then(|of| getpriority_process(Some(of)).ok());
     nice.and_then(|nice| u8::try_from(nice).ok()).unwrap_or(0).min(NICE_MAX)
 }
 
-/// One more is for the guests of a node whose owner wants it back.
+/// Highest nice value for a guest process. Nice 19 is reserved for when the node's owner wants the machine back.
 const NICE_MAX: u8 = 18;
 
 #[cfg(test)]

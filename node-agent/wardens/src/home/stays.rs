@@ -1,4 +1,4 @@
-//! The files that record how long a process stays at home after it came there by itself. They outlive wardens and agents.
+//! The files that record a process's cooldown after it came home by itself. They outlive wardens and agents.
 
 use std::fs;
 use std::io;
@@ -11,16 +11,16 @@ use migration::procfs;
 use crate::common::write_whole;
 use crate::decide::stay::Stay;
 
-/// Begins a stay of this process. It binds no other process, not even its children.
+/// Starts a cooldown for this process. It does not apply to any other process, not even its children.
 pub(super) fn begin(wardens: &Path, pid: u32, what: &str) -> io::Result<()> {
     remove_those_of_ended_processes(wardens);
-    // A process that has ended needs none.
+    // A process that has exited needs no cooldown.
     let Some(file) = file_of(wardens, pid) else { return Ok(()) };
     let stay = Stay::after(read(&file).map(|(stay, _)| stay), since_1970());
     write_whole(&file, format!("{} {} {what}", stay.until.as_secs(), stay.lasts.as_secs()))
 }
 
-/// Why this process cannot leave yet, if its stay is not over.
+/// Returns why this process cannot leave yet, if its cooldown is still running.
 pub(super) fn reason(wardens: &Path, pid: u32) -> Option<String> {
     let (stay, what) = read(&file_of(wardens, pid)?)?;
     let rest = stay.rest(since_1970())?;
@@ -45,7 +45,7 @@ fn remove_those_of_ended_processes(wardens: &Path) {
     }
 }
 
-/// The last stay, and the reason for it.
+/// Reads the last cooldown and its reason.
 fn read(file: &Path) -> Option<(Stay, String)> {
     let text = fs::read_to_string(file).ok()?;
     let mut words = text.splitn(3, ' ');
@@ -58,7 +58,7 @@ fn since_1970() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Its content: the end and the length of the stay, in seconds, and the reason.
+/// Extension of a cooldown file, which holds the end time and the duration in seconds, and the reason.
 const STAY_FILE: &str = "stay";
 
 /// `starttime` in proc(5)'s list for `stat`.

@@ -1,4 +1,4 @@
-//! The steps of a move, as each seat does them: home's own hands, or a guest warden that is asked.
+//! Executes the steps of a migration, either locally at home or by sending a request to a guest warden.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::common::describe;
 use crate::handoff::{ToGuest, ToHome};
 
 impl HomeWarden {
-    /// Does it; `None` where no answer is needed.
+    /// Executes a step at home. Returns `None` if the step has no reply.
     pub(super) async fn at_home(&mut self, ask: Ask) -> Result<Option<Answer>, String> {
         match ask {
             Ask::Prepare(epoch) => {
@@ -47,15 +47,15 @@ impl HomeWarden {
                 self.go_on_at_home();
                 Ok(Some(Answer::Runs(epoch)))
             }
-            // Of a family that did not come home there is nothing here to end: its deputies go on.
+            // After an aborted migration home there is nothing to discard, and the deputies continue.
             Ask::Discard(_) if self.deputy.is_some() => Ok(None),
             Ask::Discard(_) => self.become_deputies().map(|()| None),
         }
     }
 
-    /// Asks the guest warden of this number; `None` where no answer is waited for.
+    /// Executes a step at the guest warden with this number. Returns `None` if the step has no reply.
     pub(super) async fn at_guest(&mut self, number: u64, ask: Ask) -> Result<Option<Answer>, String> {
-        // A seat is asked for one deed at a time: what is not claimed by now answers a former one.
+        // Only one request is outstanding at a time, so any queued reply belongs to an earlier one.
         self.unclaimed.retain(|(guest, message)| *guest != number || message.answer().is_none());
         match ask {
             Ask::Prepare(epoch) => self.make_room(number, epoch).await?,
@@ -68,7 +68,7 @@ impl HomeWarden {
                 self.answer_of(number, ask).await?;
             }
             Ask::GoOn { former, epoch } => self.stay(number, former, epoch).await?,
-            // It is dismissed.
+            // A guest warden is discarded by dismissing it.
             Ask::Discard(_) => {}
         }
         Ok(match ask {
@@ -81,14 +81,14 @@ impl HomeWarden {
         })
     }
 
-    /// Lets a guest make room for the family.
+    /// Asks a guest to prepare for the family.
     async fn make_room(&mut self, number: u64, epoch: Epoch) -> Result<(), String> {
         if self.deputy.is_none() {
             self.choose_foothold()?;
         }
         let prepare = ToGuest::Prepare {
             epoch,
-            foothold: self.foothold.ok_or("no address range of homing's own")?,
+            foothold: self.foothold.ok_or("homing's reserved address range has not been chosen")?,
             transfer: self.under_way()?.transfer,
             pages_from: self.present().map(|guest| guest.accept.key),
             lease: self.lease(),
@@ -96,7 +96,7 @@ impl HomeWarden {
         self.guests.say(number, prepare)?;
         if let ToHome::Prepared { pages, .. } = self.answer_of(number, Ask::Prepare(epoch)).await? {
             let next = self.guests.get_mut(number).ok_or(GONE)?;
-            // Where home reaches it the other guests do: a router may be in front of it.
+            // Give other guests the address at which home reaches it, since it may be behind NAT.
             let pages = next.reach(pages);
             next.pages = Some(pages);
             self.under_way()?.pages = Some(pages);
@@ -104,7 +104,7 @@ impl HomeWarden {
         Ok(())
     }
 
-    /// The guest sends memory while the family runs there.
+    /// Has the guest pre-copy memory while the family runs there.
     async fn copy_on(&mut self, number: u64, epoch: Epoch) -> Result<(), String> {
         self.sweep_shared();
         let copied = self.copy_with(number, epoch, true).await;
@@ -112,22 +112,23 @@ impl HomeWarden {
         if !self.is_coming_home() || !self.hears(number) {
             return Err(reason);
         }
-        // For instance stopped by job control, so that no thread can make room: everything goes at once then.
-        tracing::info!(%reason, "nothing comes home before the family stands still");
+        // Pre-copy fails if no thread can create staging mappings, as under a job-control stop. Send everything after
+        // the freeze then.
+        tracing::info!(%reason, "pre-copy to home failed; all memory will be sent after the family is frozen");
         self.under_way()?.transfer = self.next_transfer();
         self.expect_memory().await?;
         self.copy_with(number, epoch, false).await
     }
 
-    /// Whether the rest of the memory goes fast enough for the program to wait for it.
+    /// Checks that the remaining memory can be sent within an acceptable downtime.
     pub(super) fn is_soon_sent(&mut self) -> Result<(), String> {
         let rest = Duration::from_millis(self.under_way()?.sent.rest_ms);
-        // Whoever needs home comes, however long that takes.
+        // A family that needs home migrates however long that takes.
         if rest <= REST_MAX || self.summons.is_followed {
             return Ok(());
         }
         Err(format!(
-            "its memory changes faster than the line takes it: the program would stand still for {} s",
+            "its memory changes faster than the network can transfer it: the program would be frozen for {} s",
             rest.as_secs()
         ))
     }
@@ -139,15 +140,15 @@ impl HomeWarden {
         }
         let key = next.map_or_else(|| self.key.hash(), |next| next.accept.key);
         let moving = self.under_way()?;
-        let (pages, wanted) = (moving.pages.ok_or("nobody has made room")?, moving.transfer);
+        let (pages, wanted) = (moving.pages.ok_or("the destination node has not been prepared")?, moving.transfer);
         self.guests.say(number, ToGuest::Copy { epoch, pages, key, transfer: wanted, rounds })?;
         match self.answer_of(number, Ask::Copy(epoch)).await? {
             ToHome::Copied { transfer, sent, .. } if transfer == wanted => {
                 self.under_way()?.sent += sent;
                 Ok(())
             }
-            // Of the first attempt, which was taken for a failure too early.
-            _ => Err("the guest warden has copied memory of another transfer".to_owned()),
+            // A late reply to the first attempt, which was wrongly considered failed.
+            _ => Err("the guest warden replied for a different memory transfer".to_owned()),
         }
     }
 
@@ -158,7 +159,7 @@ impl HomeWarden {
         Ok(())
     }
 
-    /// Has the rest of the memory sent, and hears what else the family is; what all that comes to.
+    /// Has the guest send the remaining memory and the family's image. Returns their digest.
     async fn take_from(&mut self, number: u64, epoch: Epoch) -> Result<Digest, String> {
         if self.is_coming_home() {
             self.recall_deputies(number)?;
@@ -167,7 +168,7 @@ impl HomeWarden {
         self.guests.say(number, ToGuest::Take { epoch, transfer })?;
         let answer = self.answer_of(number, Ask::Take(epoch)).await?;
         let ToHome::Taken { digest, mut family, sent, .. } = answer else {
-            return Err("the guest warden has not sent the family".to_owned());
+            return Err("the guest warden did not send the family's image".to_owned());
         };
         family.supplement(&self.guests.get_mut(number).ok_or(GONE)?.supplements);
         if !self.is_coming_home() {
@@ -186,9 +187,10 @@ impl HomeWarden {
         Ok(digest)
     }
 
-    /// Keeps the family stopped until home's clocks, by which it will run next, have reached the time that it may have seen.
+    /// Keeps the family frozen until home's clocks, which it uses next, have caught up with the latest time it may have
+    /// seen.
     ///
-    /// They fall behind the guest's by drift, and while home is suspended. This is the last thing before the commit, so
+    /// Home's clocks fall behind the guest's through drift, and while home is suspended. This is the last thing before the commit, so
     /// that a move which fails does not wait. Returns whether it has waited.
     pub(super) async fn wait_for_clocks(&mut self) -> Result<bool, String> {
         let source = self.present().map(|guest| guest.number);
@@ -198,10 +200,11 @@ impl HomeWarden {
         if lead > CLOCK_WAIT_MAX {
             tracing::warn!(
                 ?lead,
-                "home's clocks are behind the program's, whose monotonic clocks will step back"
+                "the home node's clocks are behind the program's; its monotonic clocks will jump \
+                 backwards"
             );
         } else if !lead.is_zero() {
-            tracing::info!(?lead, "waiting for home's clocks to reach the program's");
+            tracing::info!(?lead, "waiting for the home node's clocks to catch up with the program's");
             let caught_up = async {
                 tokio::time::sleep(lead).await;
                 Ok(())
@@ -212,14 +215,14 @@ impl HomeWarden {
         Ok(false)
     }
 
-    /// The family becomes complete there.
+    /// Sends the family's image to the destination and waits until it has built the bodies.
     async fn give_to(&mut self, number: u64, epoch: Epoch, digest: Digest) -> Result<(), String> {
         let moving = self.under_way()?;
         let (mut family, transfer) = (moving.family.clone(), moving.transfer);
         self.agree(&family).await?;
         if self.guests.get_mut(number).is_some_and(|guest| guest.terms.supplements) {
             for process in &mut family.processes {
-                // One that has just ended has none.
+                // A process that has just exited has no limits to read.
                 process.supplement.limits = Limits::of(process.pid).ok();
                 process.supplement.read_only = layout::read_only_ranges(process.pid);
             }
@@ -232,7 +235,7 @@ impl HomeWarden {
         Ok(())
     }
 
-    /// The family goes on where it is: the move did not happen.
+    /// Resumes the family at its source guest after an aborted migration.
     async fn stay(&mut self, number: u64, former: Epoch, epoch: Epoch) -> Result<(), String> {
         if self.under_way()?.to == Seat::Home {
             self.keep_deputies();
@@ -243,20 +246,20 @@ impl HomeWarden {
         Ok(())
     }
 
-    /// The family runs at a guest, where it was or where it has come to.
+    /// Delivers everything that was deferred, now that the family runs at a guest again.
     pub(super) fn goes_on(&mut self) {
         self.tell_of_ends();
         self.tell_all_again();
         self.catch_up();
     }
 
-    /// Waits until the last words of threads that ended before the freeze have come.
+    /// Waits until home has the same threads as the image. Exit messages sent before the freeze may still be in flight.
     pub(super) async fn agree(&mut self, family: &FamilyImage) -> Result<(), String> {
-        self.until_none("guest and home do not have the same threads", |deputy| deputy.strangers(family))
+        self.until_none("the guest and the home node disagree about which threads exist", |deputy| deputy.strangers(family))
             .await
     }
 
-    /// Waits until no thread is left that stands in the way.
+    /// Waits until `threads` returns no blocking threads, or fails with `context` and their list.
     pub(super) async fn until_none(
         &mut self,
         trouble: &str,
@@ -272,9 +275,9 @@ impl HomeWarden {
     }
 }
 
-/// What a program may stand still for while the rest of its memory is sent. Goal is less by far; but a rate that was
-/// measured on a busy machine tells little.
+/// Maximum estimated downtime for sending the remaining memory. The goal is far lower, but rates measured on a busy
+/// machine are unreliable.
 const REST_MAX: Duration = Duration::from_secs(5);
 
-/// The longest pause that is preferred to a monotonic clock that steps back.
+/// The longest pause that is acceptable to keep a monotonic clock from stepping backwards.
 const CLOCK_WAIT_MAX: Duration = Duration::from_secs(120);

@@ -1,4 +1,5 @@
-//! A program that is away needs home for what nobody else can do for it: its family is brought home, and stays for a while.
+//! Automatic recall: when a migrated program needs something that only works at home, its family is brought home and
+//! stays for a cooldown.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,43 +16,44 @@ use super::{HomeWarden, stays};
 use crate::common::write_whole;
 use crate::control::fork_reason;
 
-/// Why a confined family does not come home.
-pub(super) const CONFINED: &str = "it is confined, and at home nothing would hold what comes back";
+/// Error for an attempt to bring a confined family home.
+pub(super) const CONFINED: &str = "it is confined, and code returning from the guest would run unconfined on the home node";
 
-/// Why a family has to come home.
+/// The reason why a family must come home.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// Only home can do or provide this.
+    /// The family needs this operation or resource, which is only available at home.
     Need(Text),
     /// The family splits, and this process is about to fork a pool of workers.
     Fork(u32),
 }
 
-/// What the family wants to come home for, and how that went before.
+/// The state of automatic recalls: the pending cause and the outcome of earlier attempts.
 #[derive(Debug, Default)]
 pub(super) struct Summons {
-    /// A thread may wait for it.
+    /// The cause of the pending recall. A thread may be blocked on it.
     cause: Option<Cause>,
-    /// The epoch that began with the last return of this kind.
+    /// The epoch that began with the last automatic recall.
     returned_in: Option<Epoch>,
-    /// It is being brought home for that.
+    /// Whether an automatic recall is in progress.
     pub(super) is_followed: bool,
-    /// After a return that failed: when to try again, and how long that is from then.
+    /// After a failed recall, the time of the next attempt and the current backoff.
     again: Option<(Instant, Duration)>,
 }
 
 impl Summons {
-    /// Whether it waits to be followed.
+    /// Returns whether a recall is pending.
     pub(super) fn is_there(&self) -> bool {
         self.cause.is_some()
     }
 
-    /// Whether the last attempt to follow one has failed.
+    /// Returns whether the last recall attempt failed.
     pub(super) fn has_failed(&self) -> bool {
         self.again.is_some()
     }
 
-    /// Records a cause, unless a failed return is not yet due again. A fork does not replace a need, which must be reported.
+    /// Records a cause, unless a failed recall is still backing off. A fork does not replace a need, which must be
+    /// reported.
     fn add(&mut self, cause: Cause, now: Instant) {
         let is_due = self.again.is_none_or(|(due, _)| due <= now);
         if is_due && (self.cause.is_none() || matches!(cause, Cause::Need(_))) {
@@ -59,7 +61,7 @@ impl Summons {
         }
     }
 
-    /// When to try again.
+    /// Records a failed attempt and returns the time of the next one.
     fn failed(&mut self, now: Instant) -> Instant {
         let pause = self.again.map_or(AGAIN_AFTER, |(_, pause)| (pause * 2).min(AGAIN_AFTER_MAX));
         self.again = Some((now + pause, pause));
@@ -68,7 +70,8 @@ impl Summons {
 }
 
 impl HomeWarden {
-    /// Whether the family comes home when it asks for that. At home nothing would hold one that is confined.
+    /// Returns whether the family may come home on its own request. A confined family may not, because nothing would
+    /// confine it at home.
     pub(super) fn takes_back(&self) -> bool {
         match &self.deputy {
             Some(deputy) => !Deputy::is_confined(deputy),
@@ -76,26 +79,27 @@ impl HomeWarden {
         }
     }
 
-    /// The guest warden of this number says that the family needs home.
+    /// Handles a recall request from the guest warden with this number.
     pub(super) fn summoned(&mut self, number: u64, what: Text) {
         if self.present().is_some_and(|guest| guest.number == number) {
             self.summon(what);
         }
     }
 
-    /// The family is to be brought home for this. After a return that failed it says so again at once, but that has its time.
+    /// Requests a recall for this reason. After a failed recall the guest repeats its request at once, which the
+    /// backoff ignores.
     pub(super) fn summon(&mut self, what: Text) {
         self.summon_for(Cause::Need(what));
     }
 
-    /// The same for any cause. A confined family stays where it is.
+    /// Requests a recall for any cause. A confined family stays where it is.
     pub(super) fn summon_for(&mut self, cause: Cause) {
         if self.takes_back() {
             self.summons.add(cause, Instant::now());
         }
     }
 
-    /// Brings the family home, where its thread makes the call.
+    /// Performs the pending recall, so that the blocked thread can make its call at home.
     pub(super) async fn follow_summons(&mut self) {
         let Some(cause) = self.summons.cause.take() else { return };
         let (what, staying) = match &cause {
@@ -107,7 +111,7 @@ impl HomeWarden {
             let returned = self.relocate(None).await;
             self.summons.is_followed = false;
             if let Err(reason) = returned {
-                tracing::warn!(%what, reason, "the family needs home, and cannot come yet");
+                tracing::warn!(%what, reason, "the family needs to return home, but the migration failed; will retry");
                 let (due, events) = (self.summons.failed(Instant::now()), self.events.clone());
                 tokio::task::spawn_local(async move {
                     sleep_until(due).await;
@@ -122,27 +126,27 @@ impl HomeWarden {
         let written = write_whole(&report, format!("{command}\n{what}"))
             .and_then(|()| stays::begin(self.wardens(), staying, &what));
         if let Err(error) = written {
-            tracing::warn!(%error, "nobody will know why the program came home");
+            tracing::warn!(%error, "cannot record why the program came home");
         }
     }
 
-    /// Why a program stays that came home by itself a while ago.
+    /// Returns why the program cannot leave yet, if it recently came home by itself.
     pub(super) fn stays(&self) -> Option<String> {
         stays::reason(self.wardens(), self.pid)
     }
 
-    /// Whether the family's last return was not requested by an agent.
+    /// Returns whether the family's last return was automatic rather than requested by an agent.
     pub(super) fn has_come_by_itself(&self) -> bool {
         self.summons.returned_in == Some(self.residence().epoch()) || self.stays().is_some()
     }
 
-    /// The directory with the files of this node's wardens.
+    /// Returns the directory with the files of this node's wardens.
     fn wardens(&self) -> &Path {
         self.settings.control.parent().unwrap_or(Path::new("/"))
     }
 }
 
-/// After the first return that failed; each time twice as long.
+/// Initial backoff after a failed recall. It doubles with each failure.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 const AGAIN_AFTER_MAX: Duration = Duration::from_secs(60);
 

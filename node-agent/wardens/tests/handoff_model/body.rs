@@ -1,8 +1,8 @@
-//! The program of the model: each thread makes one call after another, and decides freely what to ask for.
+//! The modelled program: each thread makes one call after another, with a freely chosen boolean argument.
 
 use migration::travel::handoff::Digest;
 
-/// What the world has seen of a thread, or a thread of the world: the calls in their order, a bit each.
+/// A sequence of calls, one bit per call, as seen by a thread or by the outside world.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct History {
     pub(crate) calls: u8,
@@ -15,34 +15,34 @@ impl History {
         self.calls += 1;
     }
 
-    /// Of call number `seq`, from 1.
+    /// Returns the argument of call number `seq`, counted from 1.
     pub(crate) fn choice(self, seq: u8) -> Option<bool> {
         (1..=self.calls).contains(&seq).then(|| self.bits >> (seq - 1) & 1 == 1)
     }
 }
 
-/// All that a thread is.
+/// The complete state of a modelled thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Thread {
-    /// What it knows.
+    /// The calls that the thread has completed.
     pub(crate) history: History,
-    /// What it is waiting for.
+    /// Argument of the call that the thread is waiting for, if any.
     pub(crate) outstanding: Option<bool>,
 }
 
 impl Thread {
-    /// The number of the call that it is in, or makes next.
+    /// Returns the sequence number of the thread's current or next call.
     pub(crate) fn seq(self) -> u8 {
         self.history.calls + 1
     }
 
-    /// The call that it is in has come to an end.
+    /// Records that the current call has returned.
     pub(crate) fn learn(&mut self, choice: bool) {
         self.history.push(choice);
         self.outstanding = None;
     }
 
-    /// Whether it can be the one that `log` tells of: at most the end of its call has not reached it yet.
+    /// Returns whether the thread is consistent with `log`: at most the reply to its current call is still missing.
     pub(crate) fn agrees_with(mut self, log: History) -> bool {
         if let Some(choice) = self.outstanding
             && self.history.calls < log.calls
@@ -52,7 +52,7 @@ impl Thread {
         self.history == log
     }
 
-    /// What is left of it when the last thing that happened to it is lost.
+    /// Returns the thread with its most recent change lost.
     fn damaged(mut self) -> Thread {
         if self.outstanding.take().is_none() && self.history.calls > 0 {
             self.history.calls -= 1;
@@ -62,7 +62,7 @@ impl Thread {
     }
 }
 
-/// All that a body is.
+/// The complete state of a modelled body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Content {
     pub(crate) threads: [Thread; THREADS_MAX],
@@ -77,7 +77,7 @@ impl Content {
         Digest(packed)
     }
 
-    /// An image that has arrived: here the digest is all there is of it.
+    /// Decodes a received image. In this model the digest encodes the whole image.
     pub(crate) fn of(digest: Digest) -> Content {
         let mut packed = digest.0;
         let mut take = || {
@@ -99,7 +99,7 @@ impl Content {
         self
     }
 
-    /// What is left of it where its memory reads as zeros: registers hold the call that a thread is in.
+    /// Returns the body with its memory zeroed. Each thread's current call survives, because it is held in registers.
     pub(crate) fn hollow(mut self) -> Content {
         for thread in &mut self.threads {
             thread.history = History::default();
@@ -108,5 +108,5 @@ impl Content {
     }
 }
 
-/// Of one family.
+/// Maximum number of threads in the modelled family.
 pub(crate) const THREADS_MAX: usize = 2;

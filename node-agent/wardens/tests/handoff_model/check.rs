@@ -1,4 +1,4 @@
-//! What is never true, whatever has happened.
+//! Safety invariants that are checked in every state.
 
 use ipc_home::residence::Residence;
 use migration::travel::handoff::{Ask, Seat};
@@ -10,7 +10,7 @@ impl World {
         self.one_body_counts()?;
         self.the_body_that_counts_is_the_one_of_the_log()?;
         if self.is_lucky && self.home.residence().is_lost() {
-            return Err("a family was lost although nothing has died".to_owned());
+            return Err("a family was lost although no warden crashed or was suspected".to_owned());
         }
         let granted = self.network.iter().filter_map(|packet| match packet {
             Packet::Ask(to, Ask::Start(epoch) | Ask::GoOn { epoch, .. }) => Some((*epoch, *to)),
@@ -35,7 +35,7 @@ impl World {
             .count();
         if let Original::Runs(_) = self.original {
             if self.home.residence().seat() != Seat::Home {
-                return Err("the original runs although home has given it away".to_owned());
+                return Err("the original process runs although the family is placed at a guest".to_owned());
             }
             running += 1;
         }
@@ -59,7 +59,7 @@ impl World {
         for body in bodies {
             let mut pairs = body.threads.iter().zip(self.log);
             if let Some((thread, log)) = pairs.find(|(thread, log)| !thread.agrees_with(*log)) {
-                return Err(format!("the body that counts is at {thread:?}, the world at {log:?}"));
+                return Err(format!("the current body's thread is at {thread:?}, but the call log is at {log:?}"));
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Which events have found the machines in which state.
+//! Coverage tracking: which events the state machines have received in which states.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -7,10 +7,10 @@ use ipc_home::residence::{Phase, Verdict};
 use migration::travel::handoff::{Answer, Ask, Seat, State};
 use wardens::decide::{GuestEvent, HomeEvent};
 
-/// A state and an event, by name.
+/// The names of a state and an event.
 pub(crate) type Pair = (&'static str, &'static str);
 
-/// What home hears.
+/// An input to the home state machine.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Heard {
     Event(HomeEvent),
@@ -21,7 +21,7 @@ thread_local! {
     static SEEN: RefCell<(BTreeSet<Pair>, BTreeSet<Pair>)> = RefCell::default();
 }
 
-/// What this thread's searches have met since it was asked last: of home, and of the guests.
+/// Returns and resets the pairs that this thread's searches have covered, for home and for the guests.
 pub(crate) fn seen() -> (BTreeSet<Pair>, BTreeSet<Pair>) {
     SEEN.take()
 }
@@ -70,7 +70,7 @@ fn heard_name(heard: Heard) -> &'static str {
         Heard::Event(HomeEvent::Ordered(Seat::Guest(_))) => "order away",
         Heard::Event(HomeEvent::Recorded) => "recorded",
         Heard::Event(HomeEvent::NotRecorded) => "not recorded",
-        // It changes nothing by itself.
+        // This event alone changes no state.
         Heard::Event(HomeEvent::Joined(_)) => "joined",
         Heard::Event(HomeEvent::Gone(_)) => "gone",
         Heard::Event(HomeEvent::Heard(_, answer)) => match answer {
@@ -136,7 +136,7 @@ fn event_name(event: GuestEvent) -> &'static str {
                 Ask::Discard(_) => 7,
             }]
         }
-        // There is no time in this world, and no way to be cut off.
+        // The model has no clock and no link timeouts.
         GuestEvent::Silent(..) | GuestEvent::Heard | GuestEvent::Holds | GuestEvent::Orphaned => {
             return "time";
         }
@@ -148,7 +148,7 @@ fn event_name(event: GuestEvent) -> &'static str {
     }
 }
 
-/// Of each ask: it is heard, it is done, it could not be done.
+/// Event names for each request: received, completed, failed.
 pub(crate) const EVENTS: [[&str; 3]; 8] = [
     ["Prepare", "did Prepare", "could not Prepare"],
     ["Copy", "did Copy", "could not Copy"],
@@ -160,7 +160,7 @@ pub(crate) const EVENTS: [[&str; 3]; 8] = [
     ["Discard", "did Discard", "could not Discard"],
 ];
 
-/// Every pair was reached, or stands in the list of those that cannot be; not both.
+/// Asserts that every pair was either reached or is listed as unreachable, but not both.
 pub(crate) fn check() {
     let (home, guests) = seen();
     let events: Vec<_> = EVENTS.into_iter().flatten().chain(["fenced"]).collect();
@@ -176,36 +176,37 @@ fn compare(states: &[&'static str], events: &[&'static str], seen: &BTreeSet<Pai
                 never.iter().find(|(states, events, _)| states.contains(state) && events.contains(event));
             match (row, seen.contains(&(*state, *event))) {
                 (Some((.., reason)), true) => {
-                    wrong.push(format!("{event} in {state} was reached, though {reason}"));
+                    wrong.push(format!("{event} in {state} was reached, but is listed as unreachable: {reason}"));
                 }
                 (None, false) => {
-                    wrong.push(format!("{event} in {state} was not reached, and nothing says why"));
+                    wrong.push(format!("{event} in {state} was not reached and is not listed as unreachable"));
                 }
                 (Some(_), false) => listed += 1,
                 (None, true) => reached += 1,
             }
         }
     }
-    println!("{reached} pairs of state and event reached, {listed} listed as unreachable");
+    println!("{reached} state/event pairs reached, {listed} listed as unreachable");
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// States, events that never find them, and why.
+/// A set of states, the events that cannot occur in them, and the reason.
 type Row = (&'static [&'static str], &'static [&'static str], &'static str);
 
 const HOME_NEVER: &[Row] = &[
     (
         &["Recording"],
         &["Copied", "Stopped", "Taken", "call that counts", "call of another body"],
-        "a record takes time in the bounded searches only, which do not get to a second order that far",
+        "writing the record takes time only in the bounded searches, which do not get that far with a \
+         second migration",
     ),
     (
         &["Preparing", "Copying", "Stopping", "Taking", "Accepting", "Starting", "Bound", "Resuming"],
         &["recorded", "not recorded"],
-        "whatever leaves Recording has its record, or needs none",
+        "Recording is left only once the record is written or no longer needed",
     ),
-    (&["Lost"], &["call that counts"], "no call counts any more"),
-    (&["Starting", "Bound"], &["call that counts"], "it is not known yet which body counts"),
+    (&["Lost"], &["call that counts"], "no call is executed after the family is lost"),
+    (&["Starting", "Bound"], &["call that counts"], "it is not yet known which body is the current one"),
     (
         &[
             "Settled",
@@ -219,50 +220,50 @@ const HOME_NEVER: &[Row] = &[
             "Lost",
         ],
         &["call that may count"],
-        "the next body does not run before it was started",
+        "the target's body does not run before it is started",
     ),
 ];
 
 const GUESTS_NEVER: &[Row] = &[
-    (&STATES, &["did Discard", "could not Discard"], "the end is no deed of the hands"),
-    (&STATES, &["could not Start", "could not GoOn"], "both are done when they are begun"),
+    (&STATES, &["did Discard", "could not Discard"], "Discard is not carried out by the driver"),
+    (&STATES, &["could not Start", "could not GoOn"], "Start and GoOn complete immediately and cannot fail"),
     (
         &["Empty", "Prepared", "Accepted", "Stopped", "Taken", "Ended"],
         &["did Start", "did GoOn"],
-        "both are done when they are begun, and then it runs",
+        "Start and GoOn complete immediately, in the running state",
     ),
     (
         &["Prepared", "Accepted", "Runs", "Stopped", "Taken", "Ended"],
         &["did Prepare", "could not Prepare"],
-        "hands are at it where nothing was asked before",
+        "the driver executes Prepare only in the initial state",
     ),
     (
         &["Empty", "Prepared", "Accepted", "Stopped", "Taken", "Ended"],
         &["did Copy", "could not Copy", "did Stop", "could not Stop"],
-        "hands are at it while it runs; what comes next puts an end to it",
+        "the driver executes Copy and Stop only while the body runs; the next request cancels them",
     ),
     (
         &["Empty", "Prepared", "Accepted", "Runs", "Taken", "Ended"],
         &["did Take", "could not Take"],
-        "hands are at it while it stands still",
+        "the driver executes Take only while the body is frozen",
     ),
     (
         &["Empty", "Accepted", "Runs", "Stopped", "Taken", "Ended"],
         &["did Accept", "could not Accept"],
-        "hands are at it where there is room",
+        "the driver executes Accept only in the prepared state",
     ),
     (
         &["Empty", "Prepared", "Accepted"],
         &["Copy", "Stop", "Take", "GoOn"],
-        "home asks this of the seat that counts, which has run",
+        "home sends these requests only to the current location, where the body has run",
     ),
-    (&["Empty"], &["Accept"], "home asks it of whoever has room"),
-    (&["Empty", "Prepared"], &["Start"], "home asks it of whoever has accepted"),
-    (&["Empty", "Prepared", "Accepted"], &["fenced"], "it has made no call"),
-    (&["Stopped"], &["Discard", "fenced"], "it counts until all of it was taken"),
+    (&["Empty"], &["Accept"], "home sends Accept only to a prepared guest"),
+    (&["Empty", "Prepared"], &["Start"], "home sends Start only to a guest that has accepted the image"),
+    (&["Empty", "Prepared", "Accepted"], &["fenced"], "the body has not made a call yet"),
+    (&["Stopped"], &["Discard", "fenced"], "the body remains the current one until its image is captured completely"),
     (
         &["Ended"],
         &["GoOn"],
-        "a warden that has ended hears only what was on its way when the bounded searches got there",
+        "a terminated warden receives only the messages in flight in the bounded searches",
     ),
 ];

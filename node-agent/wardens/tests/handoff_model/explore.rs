@@ -1,48 +1,48 @@
-//! Explicit-state search: every state that can be reached, each looked at once.
+//! An explicit-state model checker that visits every reachable state once.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt::Debug;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
 
-/// What can be searched.
+/// A transition system that the checker can explore.
 pub(crate) trait Model: Clone + Hash {
-    /// One thing that may happen.
+    /// A single transition.
     type Step: Copy + Debug;
 
-    /// All that may happen next.
+    /// Returns all transitions that are enabled in this state.
     fn steps(&self) -> Vec<Self::Step>;
 
-    /// What comes of it; an error if it must never come to that.
+    /// Returns the state after `step`, or an error if an invariant is violated.
     fn take(&self, step: Self::Step) -> Result<Self, String>;
 
-    /// Nothing is left to be done.
+    /// Returns whether this is a final state.
     fn is_done(&self) -> bool;
 }
 
-/// How far to search, and for what.
+/// The limit of a search and the properties that it checks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scope {
     pub(crate) states_max: usize,
-    /// Whether from every state a way must lead to an end.
+    /// Whether to check that a final state is reachable from every state.
     pub(crate) liveness: bool,
 }
 
-/// What a search has found.
+/// The result of a search.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Found {
     pub(crate) states: usize,
     pub(crate) transitions: usize,
     pub(crate) depth: usize,
-    /// The first thing that was wrong, and the steps that led to it.
+    /// The first violation found, and the steps that led to it.
     pub(crate) violation: Option<(String, Vec<String>)>,
-    /// Every state was looked at.
+    /// Whether every reachable state was visited.
     pub(crate) is_whole: bool,
 }
 
-/// Searches breadth first, so that what is wrong is found on a shortest way.
+/// Searches breadth first, so that a violation is reported with a shortest trace.
 ///
-/// States are told apart by 64 bits of their hash: among ten million, any two are taken for one with a probability of
-/// three in a million.
+/// States are identified by a 64-bit hash. Among ten million states, the probability of any collision is three in a
+/// million.
 pub(crate) fn explore<M: Model>(start: &M, scope: Scope) -> Found {
     let mut search = Search::default();
     let mut found = Found::default();
@@ -75,7 +75,7 @@ pub(crate) fn explore<M: Model>(start: &M, scope: Scope) -> Found {
     if scope.liveness && found.is_whole {
         let stuck = search.stuck();
         found.violation =
-            stuck.map(|number| ("no way leads to an end".to_owned(), search.way_to(start, number)));
+            stuck.map(|number| ("no final state is reachable".to_owned(), search.way_to(start, number)));
     }
     found
 }
@@ -83,17 +83,17 @@ pub(crate) fn explore<M: Model>(start: &M, scope: Scope) -> Found {
 #[derive(Default)]
 struct Search {
     known: HashMap<u64, u32, BuildHasherDefault<Mix>>,
-    /// From which state each was reached first.
+    /// For each state, the state from which it was first reached.
     origins: Vec<Option<u32>>,
-    /// For each state, those that lead to it.
+    /// For each state, all of its predecessors.
     before: Vec<Vec<u32>>,
     done: Vec<u32>,
 }
 
 impl Search {
-    /// The state's number, and whether it was never seen before.
+    /// Registers a state. Returns its number and whether it is new.
     fn enter<M: Model>(&mut self, state: &M, origin: Option<u32>) -> (u32, bool) {
-        let next = u32::try_from(self.origins.len()).expect("no search goes that far");
+        let next = u32::try_from(self.origins.len()).expect("the number of states fits in a u32");
         let number = *self.known.entry(fingerprint(state)).or_insert(next);
         if number == next {
             self.origins.push(origin);
@@ -105,7 +105,7 @@ impl Search {
         (number, number == next)
     }
 
-    /// A state from which no way leads to an end.
+    /// Returns a state from which no final state is reachable, if there is one.
     fn stuck(&self) -> Option<u32> {
         let mut ends = vec![false; self.origins.len()];
         let mut queue = self.done.clone();
@@ -117,7 +117,7 @@ impl Search {
         ends.iter().position(|ends| !ends).and_then(|number| u32::try_from(number).ok())
     }
 
-    /// The steps to a state, found by taking them again.
+    /// Reconstructs the steps that lead to a state by replaying them.
     fn way_to<M: Model>(&self, start: &M, number: u32) -> Vec<String> {
         let origin = |number: &u32| self.origins[*number as usize];
         let mut numbers: Vec<u32> = std::iter::successors(Some(number), origin).collect();
@@ -142,8 +142,8 @@ fn fingerprint(state: &impl Hash) -> u64 {
     hasher.finish()
 }
 
-/// Several times as fast as the standard library's, which also withstands whoever wants states to be taken for each
-/// other: nearly all the time of a search goes into this.
+/// A hasher several times faster than the standard library's, without its resistance to deliberate collisions. Hashing
+/// dominates the search time.
 #[derive(Default)]
 struct Mix(u64);
 

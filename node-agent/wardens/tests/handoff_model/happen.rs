@@ -1,4 +1,4 @@
-//! What each step changes at the guests and on the way there, and what must hold while it does.
+//! The effect of each step on the guests and the network, with the invariants checked along the way.
 
 use migration::travel::handoff::{self, Ask, Incarnation, Seat};
 use wardens::decide::{self, GuestAction, GuestEvent, HomeEvent};
@@ -37,7 +37,7 @@ impl World {
                 self.call(incarnation, thread);
             }
             Step::Touch(incarnation) if !self.warden(incarnation).lives => {
-                return Err("a body without a warden saw a page of zeros".to_owned());
+                return Err("a body whose warden is dead read a page of zeros".to_owned());
             }
             Step::Touch(incarnation) => self.send(Packet::Fetch(incarnation)),
             Step::Crash(incarnation) => {
@@ -100,7 +100,7 @@ impl World {
         self.send(Packet::Ask(to, ask));
     }
 
-    /// A guest warden hears something, and its hands and its voice do what follows.
+    /// Feeds an event to a guest warden and carries out the resulting actions.
     fn obey(&mut self, incarnation: Incarnation, event: GuestEvent, is_damaged: bool) {
         let weakening = self.weakening;
         let warden = self.warden(incarnation);
@@ -117,14 +117,14 @@ impl World {
                     GuestAction::Do(ask) => events.extend(self.begin(incarnation, ask, is_damaged)),
                     GuestAction::Say(answer) => self.send(Packet::Answer(incarnation, answer)),
                     GuestAction::End(_) => self.warden(incarnation).hands = None,
-                    // There is no time in this world.
+                    // The model has no clock.
                     GuestAction::Knock | GuestAction::Hold | GuestAction::Release => {}
                 }
             }
         }
     }
 
-    /// What comes of it at once.
+    /// Starts executing a request. Returns the completion event if it finishes immediately.
     fn begin(&mut self, incarnation: Incarnation, ask: Ask, is_damaged: bool) -> Option<GuestEvent> {
         let takes_time = self.left.failures.is_some();
         let warden = self.warden(incarnation);
@@ -180,11 +180,11 @@ impl World {
         self.obey(incarnation, event, false);
     }
 
-    /// The call that a thread is in goes to home, again after a move.
+    /// Sends a thread's outstanding call to home; also used to resend it after a migration.
     fn call(&mut self, incarnation: Incarnation, thread: u8) {
         let Warden { guest, body, .. } = self.warden(incarnation);
         let epoch = match guest.keeper().state() {
-            // Only where standing still is left out.
+            // A frozen body makes calls only under a weakening that omits the freeze.
             handoff::State::Runs(epoch)
             | handoff::State::Stopped(epoch)
             | handoff::State::Taken(epoch, _) => epoch,
@@ -214,25 +214,25 @@ impl World {
         };
         let Some(learner) = learner else { return Ok(()) };
         if learner != usize::from(thread) {
-            return Err(format!("thread {learner} learns what thread {thread} asked for"));
+            return Err(format!("thread {learner} received the reply to a call of thread {thread}"));
         }
         let asked = body.threads[learner].outstanding;
         if log.choice(seq) != Some(reply) {
-            return Err(format!("a body learns {reply} of call {seq}, which never happened: {log:?}"));
+            return Err(format!("a body received reply {reply} for call {seq}, which was never executed: {log:?}"));
         }
         if asked != Some(reply) {
-            return Err(format!("a body asks for {asked:?} in call {seq} and is answered for {reply}"));
+            return Err(format!("a body made call {seq} with {asked:?} but received the reply for {reply}"));
         }
         body.threads[learner].learn(reply);
         Ok(())
     }
 
-    /// The memory of a body is there.
+    /// Delivers a body's memory during post-copy.
     fn fill(&mut self, incarnation: Incarnation, memory: Content) -> Result<(), String> {
         let warden = self.warden(incarnation);
         let Some(missing) = warden.missing.filter(|_| warden.lives) else { return Ok(()) };
         if memory != missing {
-            return Err(format!("a body that was {missing:?} goes on as {memory:?}"));
+            return Err(format!("a body left home as {missing:?} but continues as {memory:?}"));
         }
         warden.missing = None;
         self.send(Packet::Whole(incarnation));

@@ -1,4 +1,4 @@
-//! What each step changes at home, and what must hold while it does.
+//! The effect of each step at home, with the invariants checked along the way.
 
 use ipc_home::replies::Asked;
 use ipc_home::residence::Verdict;
@@ -12,7 +12,7 @@ use crate::weaken::Weakening;
 use crate::world::{Original, Packet, World};
 
 impl World {
-    /// Home decides something, and its hands and its voice do what follows.
+    /// Feeds an event to the home state machine and carries out the resulting actions.
     pub(crate) fn decide(&mut self, event: HomeEvent) {
         if !self.home_is_gone {
             coverage::decided(self.home.residence().phase(), coverage::Heard::Event(event));
@@ -45,7 +45,7 @@ impl World {
         }
     }
 
-    /// In post-copy, home keeps the memory for the body until all of it is there.
+    /// In post-copy, retains the body's memory at home until the guest has all of it.
     fn lend_what_leaves(&mut self, to: Incarnation, ask: Ask) {
         if let (true, Ask::Accept(..), Original::Stands(content)) =
             (self.left.is_postcopy, ask, self.original)
@@ -110,7 +110,7 @@ impl World {
             }
             (Ask::Start(epoch), Original::Deputy) => {
                 let mut content = self.arrived.take()?;
-                // A call that was executed ends now; one that was not is made natively.
+                // A call that was already executed returns now; any other is made natively.
                 for (thread, log) in content.threads.iter_mut().zip(self.log) {
                     if let Some(choice) = log.choice(thread.seq()) {
                         thread.learn(choice);
@@ -141,7 +141,7 @@ impl World {
         })
     }
 
-    /// A body asks for the memory that it has left here.
+    /// Serves a body's request for the memory that it left at home.
     pub(crate) fn lend(&mut self, borrower: Incarnation) {
         if let Some((to, content)) = self.lent.filter(|(to, _)| *to == borrower) {
             let content = match self.original {
@@ -171,7 +171,7 @@ impl World {
                 self.send(Packet::Fenced(from, epoch));
                 return Ok(());
             }
-            // The network will bring it again.
+            // The network will deliver the call again.
             Verdict::Keep => return Ok(()),
             Verdict::Execute => {}
         }
@@ -191,7 +191,7 @@ impl World {
             Asked::New => {
                 let log = &mut self.log[number];
                 if caller.history != *log {
-                    return Err(format!("a call was executed for {:?} after {log:?}", caller.history));
+                    return Err(format!("executed a call for a thread with history {:?}, but the call log is {log:?}", caller.history));
                 }
                 log.push(choice);
                 self.replies[kept].answered(u64::from(seq), choice);
@@ -207,9 +207,9 @@ impl World {
         let number = usize::from(thread);
         let (caller, log) = (&mut content.threads[number], &mut self.log[number]);
         if caller.history != *log {
-            return Err(format!("a call was executed for {:?} after {log:?}", caller.history));
+            return Err(format!("executed a call for a thread with history {:?}, but the call log is {log:?}", caller.history));
         }
-        // One that it was in while it was away is the one that it makes.
+        // If the thread was in a call while it was away, it makes that call now.
         let choice = caller.outstanding.unwrap_or(choice);
         log.push(choice);
         self.replies[number].answered(u64::from(caller.seq()), choice);
@@ -218,7 +218,8 @@ impl World {
         Ok(())
     }
 
-    /// The home warden dies. A program that is still whole heals itself and goes on; a deputy dies with it.
+    /// Crashes the home warden. A process that still has its memory recovers and continues; a deputy dies with the
+    /// warden.
     pub(crate) fn crash_home(&mut self) {
         self.left.home_crashes -= 1;
         self.is_lucky = false;

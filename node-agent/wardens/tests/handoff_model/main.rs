@@ -1,10 +1,10 @@
-//! The handoff, checked in every state that it can come to.
+//! Model check of the migration handoff protocol.
 //!
-//! The machines are those that the wardens run: home's residence and replies, the guests' keepers. Around them stand a
-//! program that asks for one of two things in each call, a network that does all that a network may do, crashes, false
-//! suspicion, and orders and their end at any moment. Variants have two threads, let a body run before its memory is
-//! there, and let hands take their time.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! The state machines are the ones that the wardens run: home's placement and reply cache, and each guest's handoff
+//! state. The model adds a program that passes one of two arguments in each call, an unreliable network, crashes, false
+//! failure detection, and migration commands and timeouts at any moment. Variants add a second thread, post-copy (a
+//! body runs before its memory has arrived), and driver operations that take time.
+#![allow(clippy::unwrap_used, reason = "test code may unwrap")]
 
 mod body;
 mod check;
@@ -31,21 +31,21 @@ const WHOLE: Budget = Budget {
     is_postcopy: false,
 };
 
-/// Small enough to be asked whether every family comes to an end.
+/// A budget small enough for the liveness check that every family terminates.
 const SMALL: Budget = Budget { epochs: 2, damages: 1, ..WHOLE };
 
 const THREADS: Budget = Budget { threads: 2, epochs: 2, suspicions: 0, ..WHOLE };
 
 const POSTCOPY: Budget = Budget { calls: 2, epochs: 2, is_postcopy: true, ..WHOLE };
 
-/// Hands and disks take time, and one of their deeds fails.
+/// A budget in which driver operations and disk writes take time, and one of them fails.
 const SLOW: Budget =
     Budget { calls: 0, epochs: 2, guest_crashes: 0, home_crashes: 0, failures: Some(1), ..WHOLE };
 
 const SLOW_CALL: Budget = Budget { calls: 1, epochs: 1, ..SLOW };
 
 const SAFETY: Scope = Scope { states_max: 20_000_000, liveness: false };
-/// For variants that are not looked at as a whole.
+/// Scope for variants that are too large to search exhaustively.
 const BOUNDED: Scope = Scope { states_max: 40_000, liveness: false };
 const LIVENESS: Scope = Scope { states_max: 20_000_000, liveness: true };
 
@@ -53,7 +53,8 @@ fn run(budget: Budget, weakening: Option<Weakening>, scope: Scope) -> Found {
     let found = explore(&World::new(budget, weakening), scope);
     let Found { states, transitions, depth, is_whole, .. } = found;
     println!(
-        "{budget:?} without {weakening:?}: {states} states, {transitions} transitions, depth {depth}, all: {is_whole}"
+        "{budget:?}, weakening {weakening:?}: {states} states, {transitions} transitions, depth \
+         {depth}, exhaustive: {is_whole}"
     );
     found
 }
@@ -66,7 +67,7 @@ fn holds(budget: Budget, scope: Scope) {
     assert!(found.is_whole);
 }
 
-/// In as many states as the scope says.
+/// Asserts that there is no violation within the scope's state limit.
 fn holds_so_far(budget: Budget, scope: Scope) {
     let found = run(budget, None, scope);
     if let Some((wrong, way)) = found.violation {
@@ -75,10 +76,10 @@ fn holds_so_far(budget: Budget, scope: Scope) {
     assert!(found.is_whole || found.states > scope.states_max);
 }
 
-/// A rule is left out, and the search finds out what comes of it.
+/// Disables one protocol rule and asserts that the search finds a violation.
 fn shows_without(budget: Budget, weakening: Weakening, scope: Scope) {
     let (wrong, way) =
-        run(budget, Some(weakening), scope).violation.expect("the search misses a rule left out");
+        run(budget, Some(weakening), scope).violation.expect("the search must find a violation when a rule is disabled");
     println!("{wrong}\n  {}", way.join("\n  "));
 }
 

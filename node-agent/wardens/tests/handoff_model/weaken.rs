@@ -1,5 +1,5 @@
-//! Rules left out on purpose: the search must notice each. The machines stay as they are; the world around them
-//! behaves as if the rule were not there. Their numbers are those of [`ipc_home::residence`].
+//! Protocol rules that are disabled on purpose; the search must detect each omission. The state machines are unchanged,
+//! but the model around them behaves as if the rule did not exist. The rule numbers refer to [`ipc_home::residence`].
 
 use ipc_home::residence::Verdict;
 use migration::travel::handoff::{Ask, State};
@@ -7,42 +7,42 @@ use wardens::decide::GuestEvent;
 
 use crate::world::Warden;
 
-/// Rules of the handoff, and what leaves them out.
+/// A deliberate violation of one handoff rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Weakening {
-    /// R1: what was granted before a crash is granted again.
+    /// R1: an epoch that was granted before a crash is granted again.
     EpochsAreReused,
-    /// R2: home executes the calls of whoever asks.
+    /// R2: home executes the calls of any body, even a stale one.
     NobodyIsFenced,
     /// R3: home executes a repeated call again.
     RepliesAreForgotten,
-    /// R3: one thread's replies are kept where another's are.
+    /// R3: all threads share one reply cache.
     RepliesAreShared,
-    /// R3: a reply goes to whichever thread waits.
+    /// R3: a reply goes to any thread that is waiting.
     RepliesGoAstray,
-    /// R4: the present seat does not stop the family before it sends what is left.
+    /// R4: the source does not freeze the family before it sends the remaining state.
     SourceRunsOn,
-    /// R4: it stops the first thread only.
+    /// R4: the source freezes only the first thread.
     OneThreadRunsOn,
-    /// R4: nobody looks whether what has come is what was sent.
+    /// R4: the target does not verify the digest of the received image.
     DamageIsAccepted,
-    /// R5: a seat that goes on again keeps obeying what was said before.
+    /// R5: a source that has resumed still obeys requests from an earlier epoch.
     LateWordsCount,
-    /// R6: a family is taken back although it has made calls.
+    /// R6: a migration is rolled back although the family has made calls at the target.
     TakenBackAfterCalls,
-    /// R6: the seat that a family leaves forgets it at the commit.
+    /// R6: the source discards the family at the commit.
     SourceForgetsEarly,
-    /// R7: a warden hears what was said to another.
+    /// R7: a warden accepts messages addressed to another incarnation.
     AnyIncarnationHears,
-    /// R8: the call that a thread is in does not travel.
+    /// R8: a thread's pending call is not migrated.
     CallsStayBehind,
-    /// R9: a body lives on without its warden.
+    /// R9: a body outlives its warden.
     NobodyEndsTheFamily,
-    /// Post-copy: home lets the memory go once the body runs, as if it were all there.
+    /// Post-copy: home frees the memory as soon as the body runs, before all of it is transferred.
     MemoryIsDroppedEarly,
-    /// Post-copy: a body goes on to the next seat before it is whole.
+    /// Post-copy: a body migrates again before all its memory has arrived.
     TakenWithHoles,
-    /// Post-copy: a family that goes on at home after all gives its memory out still.
+    /// Post-copy: home keeps serving memory after the family has resumed at home.
     MemoryIsLentWhileItChanges,
 }
 
@@ -56,7 +56,7 @@ impl Weakening {
         }
     }
 
-    /// What a warden takes an ask for.
+    /// Returns the event as a warden with this weakening would interpret it.
     pub(crate) fn misheard(self, warden: &Warden, event: GuestEvent) -> GuestEvent {
         let State::Runs(present) = warden.guest.keeper().state() else { return event };
         match (self, event) {

@@ -1,11 +1,12 @@
-//! One program, its home, and the guest wardens that home has started: the machines are homing's own.
+//! The model's global state: one program, its home, and the guest wardens that home has started, all using homing's
+//! real state machines.
 //!
 //! The network is a set that only grows: each packet in it is delivered any number of times, in any order, or never.
-//! So it loses, repeats, reorders and delays, and is cut for any time. What the machines tell their hands is done at
-//! once, unless the budget says that it takes time; the program may end its call at any time.
+//! This models loss, duplication, reordering, delay and partitions of any length. Driver operations complete
+//! immediately unless the budget makes them take time; the program's call may return at any time.
 //!
-//! In post-copy a family that leaves home runs before its memory is there: registers hold the call that each thread is
-//! in, and whatever else a thread does needs the memory, which comes as one piece when it is asked for.
+//! In post-copy, a family that leaves home runs before its memory has arrived. Each thread's current call is held in
+//! registers; anything else needs the memory, which is fetched on demand in one piece.
 
 use ipc_home::replies::Replies;
 use migration::travel::handoff::{Answer, Ask, Digest, Incarnation, Seat, State};
@@ -15,23 +16,23 @@ use wardens::decide;
 use crate::body::{Content, History, THREADS_MAX, Thread};
 use crate::weaken::Weakening;
 
-/// How much may happen.
+/// Limits on what may happen in a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Budget {
     pub(crate) threads: u8,
-    /// Calls that each thread makes.
+    /// Number of calls that each thread makes.
     pub(crate) calls: u8,
-    /// Orders are given while no more epochs than these were promised.
+    /// Migration commands are issued until this many epochs have been reserved.
     pub(crate) epochs: u64,
     pub(crate) guest_crashes: u8,
     pub(crate) home_crashes: u8,
-    /// Living wardens that home takes for dead.
+    /// Number of live wardens that home may wrongly declare dead.
     pub(crate) suspicions: u8,
-    /// Images that come to something else than was sent.
+    /// Number of images that may be corrupted in transit.
     pub(crate) damages: u8,
-    /// Whether hands and disks take time. If so, as many of their deeds fail.
+    /// If set, driver operations and disk writes take time, and this many of them may fail.
     pub(crate) failures: Option<u8>,
-    /// Whether a family that leaves home runs before its memory is there.
+    /// Whether a family that leaves home runs before its memory has arrived.
     pub(crate) is_postcopy: bool,
 }
 
@@ -39,18 +40,18 @@ pub(crate) struct Budget {
 pub(crate) enum Packet {
     Ask(Incarnation, Ask),
     Answer(Incarnation, Answer),
-    /// Of a thread, with all that it knows, which no real call carries: for the check.
+    /// A thread's system call. Unlike a real call, it carries the whole thread state, for the invariant check.
     Call(Incarnation, Epoch, u8, Thread),
     Return(Incarnation, u8, u8, bool),
     Fenced(Incarnation, Epoch),
-    /// A body asks home for its memory.
+    /// A body requests its memory from home.
     Fetch(Incarnation),
     Memory(Incarnation, Content),
-    /// It is all there.
+    /// The guest has received all of the memory.
     Whole(Incarnation),
 }
 
-/// What stands at home under the program's pid.
+/// State of the original process, which keeps the program's PID at home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Original {
     Runs(Content),
@@ -63,11 +64,11 @@ pub(crate) struct Warden {
     pub(crate) guest: decide::Guest,
     pub(crate) body: Content,
     pub(crate) lives: bool,
-    /// What its hands are at, where that takes time.
+    /// The request that the warden's driver is executing, if operations take time.
     pub(crate) hands: Option<Ask>,
-    /// In post-copy: what the body was when it left home, until that is there.
+    /// In post-copy: the body's state when it left home, until that memory has arrived.
     pub(crate) missing: Option<Content>,
-    /// It gets the family from home in post-copy.
+    /// Whether this warden receives the family from home by post-copy.
     pub(crate) borrows: bool,
 }
 
@@ -75,54 +76,54 @@ pub(crate) struct Warden {
 pub(crate) struct World {
     pub(crate) home: decide::Home,
     pub(crate) replies: [Replies<bool>; THREADS_MAX],
-    /// What was executed for each thread, at home or for a body.
+    /// The calls executed for each thread, natively or on behalf of a body.
     pub(crate) log: [History; THREADS_MAX],
-    /// The record on home's disk.
+    /// The epoch recorded on home's disk.
     pub(crate) recorded: Epoch,
-    /// What is being written there.
+    /// The epoch that is being written to disk.
     pub(crate) recording: Option<Epoch>,
     pub(crate) original: Original,
-    /// What home's hands are at, where that takes time.
+    /// The request that home's driver is executing, if operations take time.
     pub(crate) hands: Option<Ask>,
-    /// What has come home and does not run yet.
+    /// A body that has come home but does not run yet.
     pub(crate) arrived: Option<Content>,
-    /// The memory that home keeps for whom, in post-copy.
+    /// In post-copy: the memory that home retains, and the guest that it is for.
     pub(crate) lent: Option<(Incarnation, Content)>,
-    /// The n-th one is incarnation n.
+    /// The guest wardens; the n-th one is incarnation n.
     pub(crate) wardens: Vec<Warden>,
     pub(crate) network: Vec<Packet>,
-    /// The home warden died while the family was away: its job has ended.
+    /// Whether the home warden died while the family was away, which ends the job.
     pub(crate) home_is_gone: bool,
-    /// Nothing has gone wrong that could cost a family.
+    /// Whether no fault has occurred that could justify losing the family.
     pub(crate) is_lucky: bool,
     pub(crate) left: Budget,
     pub(crate) weakening: Option<Weakening>,
 }
 
-/// One thing that happens.
+/// A transition of the model.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
     Order(Seat),
-    /// Somebody else has another wish meanwhile.
+    /// A competing migration command arrives during a migration.
     Rival(Seat),
     TimeUp,
     Deliver(Packet),
-    /// An image that loses what its body did last.
+    /// Delivers a corrupted image, in which the body's last change is lost.
     Damage(Incarnation, Epoch, Digest),
-    /// To one for whom it was not meant; only where that is the weakening.
+    /// Delivers a packet to the wrong warden; enabled only by the matching weakening.
     Mislead(Packet, Incarnation),
-    /// A thread's next call, asking for this.
+    /// A thread at home makes its next call with this argument.
     CallAtHome(u8, bool),
     CallAtGuest(Incarnation, u8, bool),
-    /// A body needs its memory.
+    /// A body accesses memory that has not arrived.
     Touch(Incarnation),
     Crash(Incarnation),
     CrashHome,
-    /// Home hears that a warden is dead, rightly or not.
+    /// Home is notified that a warden is dead, rightly or wrongly.
     Bury(Incarnation),
-    /// Hands have done what they were told, or could not.
+    /// A driver finishes its request, successfully or not.
     Done(Seat, bool),
-    /// The record is on disk, or could not be written.
+    /// The write of the epoch record finishes, successfully or not.
     Written(bool),
 }
 
@@ -148,7 +149,7 @@ impl World {
     }
 
     pub(crate) fn warden(&mut self, incarnation: Incarnation) -> &mut Warden {
-        &mut self.wardens[usize::try_from(incarnation.0).expect("a number of this world") - 1]
+        &mut self.wardens[usize::try_from(incarnation.0).expect("the incarnation number fits in a usize") - 1]
     }
 
     pub(crate) fn incarnations(&self) -> impl Iterator<Item = (Incarnation, &Warden)> {
@@ -179,7 +180,7 @@ impl World {
         warden.guest.keeper().runs_in().is_some() || stands_still && runs_on
     }
 
-    /// Whoever has ended hears nothing any more.
+    /// Returns whether a packet can be delivered: a warden that has terminated receives nothing.
     fn is_heard(&self, packet: &Packet) -> bool {
         match packet {
             Packet::Ask(to, _) | Packet::Return(to, ..) | Packet::Fenced(to, _) | Packet::Memory(to, _) => {
@@ -197,19 +198,19 @@ impl World {
         }
     }
 
-    /// Whether also those are told something who only pass it over, so that it is seen that they do.
+    /// Returns whether to deliver also messages that the receiver should ignore, to check that it does.
     fn hears_in_vain(&self) -> bool {
         self.left.failures.is_some()
     }
 
-    /// Only what is whole is sent on.
+    /// Returns whether a capture request must wait, because only a body with all its memory may migrate again.
     fn waits_for_memory(&self, warden: &Warden, packet: &Packet) -> bool {
         matches!(packet, Packet::Ask(_, Ask::Take(_)))
             && warden.missing.is_some()
             && !self.is_without(Weakening::TakenWithHoles)
     }
 
-    /// Threads that have calls left to make.
+    /// Returns the threads that still have calls to make.
     fn calls_left(&self, content: Content) -> impl Iterator<Item = u8> {
         let calls = self.left.calls;
         self.threads().filter(move |thread| content.threads[usize::from(*thread)].history.calls < calls)

@@ -1,4 +1,4 @@
-//! Agents: nodes of the cluster and of others.
+//! Tests of agent endpoints with nodes of the same and of other clusters.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,12 +21,12 @@ fn agent(identity: &NodeIdentity) -> AgentEndpoint {
     AgentEndpoint::bind(identity, SocketAddr::new(LOOPBACK, 0)).unwrap()
 }
 
-/// An agent with a fresh certificate.
+/// Creates an agent endpoint with a fresh certificate.
 fn node(authority: &Authority, name: &str) -> AgentEndpoint {
     agent(&authority.issue(name, SystemTime::now()).unwrap())
 }
 
-/// Dials a cluster as someone who trusts it, and shows whatever he has.
+/// Connects as a client that trusts the cluster's CA and presents the given certificate, if any.
 async fn dial_as(
     shown: Option<&NodeIdentity>,
     addr: SocketAddr,

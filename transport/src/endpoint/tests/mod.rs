@@ -1,4 +1,4 @@
-//! Endpoints over loopback.
+//! Endpoint tests over loopback.
 
 mod agents;
 mod wardens;
@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// Fails the test instead of waiting for ever.
+/// Awaits the future, and fails the test if it takes too long.
 async fn soon<F: Future>(future: F) -> F::Output {
-    timeout(Duration::from_secs(20), future).await.expect("it happens within the deadline")
+    timeout(Duration::from_secs(20), future).await.expect("the operation timed out")
 }

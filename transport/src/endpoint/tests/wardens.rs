@@ -1,4 +1,4 @@
-//! Wardens: introduced, strange and unruly ones.
+//! Tests of warden endpoints with allowed, unknown and misbehaving peers.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::RangeInclusive;
@@ -36,7 +36,7 @@ fn warden_with(options: Options) -> WardenEndpoint {
     WardenEndpoint::bind_with(&WardenKey::generate().unwrap(), LOOPBACK, ANY_PORT, options).unwrap()
 }
 
-/// A connection from the first to the second, and the second's view of it.
+/// Connects the first endpoint to the second and returns both ends of the connection.
 async fn join(dialler: &WardenEndpoint, listener: &WardenEndpoint) -> (Connection, Connection) {
     listener.allow(dialler.key_hash());
     let (dialled, accepted) =
@@ -79,7 +79,7 @@ async fn talk(home: WardenEndpoint, guest: WardenEndpoint) {
     assert!(soon(accepted.accept()).await.is_none());
 }
 
-/// A line on which each question is answered.
+/// A stream on which every ping is echoed.
 struct Line {
     sender: FrameSender,
     forth: FrameReceiver,
@@ -115,22 +115,22 @@ async fn both_sides_may_change_their_addresses() {
         let (key, ip) = (WardenKey::generate().unwrap(), Ipv4Addr::new(127, 0, 0, host).into());
         WardenEndpoint::bind_with(&key, ip, ANY_PORT, Options::default()).unwrap()
     });
-    assert!(!guest.follow_address().unwrap(), "it has its address still");
+    assert!(!guest.follow_address().unwrap(), "the address has not changed yet");
     let (dialled, accepted) = join(&guest, &home).await;
     let mut line = Line::between(&dialled, &accepted).await;
     line.talk().await;
-    // QUIC sees that the side has moved that has dialled.
+    // QUIC itself handles an address change of the client.
     guest.rebind().unwrap();
     line.talk().await;
     assert_eq!(accepted.remote_address(), (LOOPBACK, guest.local_addr().port()).into());
-    // The other one must be followed.
+    // An address change of the server needs `follow`.
     guest.follow(&dialled);
     home.rebind().unwrap();
     let moved = Instant::now();
     line.talk().await;
     assert!(guest.answered(&dialled).unwrap() > moved && home.answered(&accepted).unwrap() > moved);
     line.talk().await;
-    assert_eq!(dialled.remote_address(), home.local_addr(), "QUIC knows nothing of it");
+    assert_eq!(dialled.remote_address(), home.local_addr(), "QUIC must still see the original address");
 }
 
 #[tokio::test]
@@ -211,7 +211,7 @@ async fn a_key_that_was_not_announced_is_refused_by_either_side() {
     let mistaken = home.connect(guest.local_addr(), stranger.key_hash()).await;
     assert!(matches!(mistaken, Err(EndpointError::WrongPeer { why: Distrust::Key, .. })), "{mistaken:?}");
 
-    // Neither of them reached the guest, and the right one still does.
+    // Neither connection reached the guest, and the allowed peer can still connect.
     let (_, accepted) = join(&home, &guest).await;
     assert_eq!(*accepted.peer(), Peer::Warden(home.key_hash()));
     guest.disallow(home.key_hash());
@@ -226,7 +226,7 @@ async fn without_a_common_version_the_refusal_names_both() {
     guest.allow(newer.key_hash());
     let error = newer.connect(guest.local_addr(), guest.key_hash()).await.unwrap_err();
     let text = error.to_string();
-    assert!(text.contains("speaks version 1 of the protocol and this side 3, 2"), "{text}");
+    assert!(text.contains("supports version 1 and this side 3, 2"), "{text}");
 }
 
 #[tokio::test]
@@ -258,7 +258,7 @@ async fn garbage_on_the_port_harms_nobody() {
     let vandal = UdpSocket::bind((LOOPBACK, 0)).unwrap();
     let (dialled, accepted) = join(&home, &guest).await;
     for (n, first) in (0..2000).zip((0..=u8::MAX).cycle()) {
-        // Every first byte, so long and short QUIC headers too, with a plausible version.
+        // Cover every first byte, and so both long and short QUIC headers, with a plausible version.
         let mut datagram = vec![first; 8 + n % 1400];
         datagram[1..5].copy_from_slice(&[0, 0, 0, 1]);
         vandal.send_to(&datagram, guest.local_addr()).unwrap();
@@ -269,7 +269,7 @@ async fn garbage_on_the_port_harms_nobody() {
     join(&warden(), &guest).await;
 }
 
-/// A warden that is allowed and then does as it pleases.
+/// Connects as an allowed warden and returns the raw QUIC connection, so that a test can violate the protocol.
 async fn unruly(guest: &WardenEndpoint) -> (quinn::Connection, Connection) {
     let key = WardenKey::generate().unwrap();
     guest.allow(key.hash());
@@ -315,10 +315,10 @@ async fn a_silent_stream_holds_up_no_other_and_is_not_lost() {
     let guest = warden();
     let (unruly, accepted) = unruly(&guest).await;
     let (mut silent, _receiver) = unruly.open_bi().await.unwrap();
-    // Only a stream on which something was sent is seen by the peer, so this one is announced by the next.
+    // The peer sees a stream only once data is sent on it or on a later stream, so the second stream reveals the first.
     let (mut second, _receiver) = unruly.open_bi().await.unwrap();
     second.write_all(&[Channel::Calls.into()]).await.unwrap();
-    // What the first one has to say may only have room once the second one is read.
+    // Flow control may block the first stream until the second one is read.
     assert_eq!(soon(accepted.accept()).await.unwrap().0, Channel::Calls);
     assert!(timeout(Duration::from_millis(50), accepted.accept()).await.is_err());
     silent.write_all(&[Channel::Control.into()]).await.unwrap();
@@ -338,7 +338,7 @@ async fn a_frame_beyond_the_limit_ends_the_stream_and_not_the_connection() {
     assert!(unruly.close_reason().is_none());
 }
 
-/// Whoever sends more waits, whatever number of streams it uses.
+/// A sender that exceeds the connection window blocks, however many streams it uses.
 #[tokio::test]
 async fn what_nobody_reads_is_bounded_for_all_streams_together() {
     let guest = warden();
@@ -350,10 +350,10 @@ async fn what_nobody_reads_is_bounded_for_all_streams_together() {
         streams.push((sender, receiver));
     }
     let (held, most) = (accepted.bytes_received(), u64::from(config::Limits::WARDEN.connection_bytes));
-    assert!((most * 9 / 10..most * 11 / 10).contains(&held), "{held} bytes came where {most} are allowed");
+    assert!((most * 9 / 10..most * 11 / 10).contains(&held), "received {held} bytes, but the limit is {most}");
 }
 
-/// Anybody can send somebody else's first words again, or write his address on some.
+/// An attacker can replay another peer's initial packets or spoof its address.
 #[tokio::test]
 async fn first_words_alone_keep_nobody_out() {
     let (guest, home) = (warden(), warden());
@@ -363,10 +363,10 @@ async fn first_words_alone_keep_nobody_out() {
     }
     let began = Instant::now();
     home.connect(guest.local_addr(), guest.key_hash()).await.unwrap();
-    assert!(began.elapsed() < HANDSHAKE_TIME_MAX / 2, "in after {:?}", began.elapsed());
+    assert!(began.elapsed() < HANDSHAKE_TIME_MAX / 2, "connecting took {:?}", began.elapsed());
 }
 
-/// They hold the places of their address until their time is over.
+/// Stalled handshakes hold the slots of their address until they time out.
 #[tokio::test]
 async fn handshakes_that_stand_still_make_room_again() {
     let (guest, home) = (warden(), warden());
@@ -377,21 +377,21 @@ async fn handshakes_that_stand_still_make_room_again() {
     }
     let began = Instant::now();
     while home.connect(guest.local_addr(), guest.key_hash()).await.is_err() {
-        assert!(began.elapsed() < 3 * HANDSHAKE_TIME_MAX, "no room after {:?}", began.elapsed());
+        assert!(began.elapsed() < 3 * HANDSHAKE_TIME_MAX, "no handshake slot is free after {:?}", began.elapsed());
     }
-    assert!(began.elapsed() > HANDSHAKE_TIME_MAX / 2, "there was room all the time");
+    assert!(began.elapsed() > HANDSHAKE_TIME_MAX / 2, "the handshake slots were never exhausted");
 }
 
-/// How much of a dialler's words reaches the other side.
+/// How much of a client's handshake is forwarded to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Passed {
-    /// The first ones.
+    /// Only the initial packet.
     First,
-    /// Also those by which it proves its address, if it is asked to.
+    /// Also the packet that validates the client's address, if the server sends a Retry.
     Proof,
 }
 
-/// Somebody dials from an address of his own, and falls silent; true if he has proved the address.
+/// Starts a handshake from a new address and abandons it. Returns true if the address was validated.
 async fn pass_on(to: SocketAddr, passed: Passed) -> bool {
     let between = tokio::net::UdpSocket::bind((LOOPBACK, 0)).await.unwrap();
     let address = between.local_addr().unwrap();
@@ -409,7 +409,7 @@ async fn pass_on(to: SocketAddr, passed: Passed) -> bool {
             break &datagram[..length];
         }
     };
-    // The type of a long header (RFC 9000, 17.2).
+    // Check the packet type in the long header (RFC 9000, 17.2).
     if answer[0] & 0xf0 != RETRY {
         return false;
     }
@@ -426,8 +426,8 @@ async fn pass_on(to: SocketAddr, passed: Passed) -> bool {
 
 const RETRY: u8 = 0xf0;
 
-/// Behind the token of a Retry packet.
+/// Length of the integrity tag that follows the token in a Retry packet.
 const RETRY_TAG_BYTES: usize = 16;
 
-/// A write that may be made is made at once.
+/// A write that takes longer than this is considered blocked by flow control.
 const QUIET: Duration = Duration::from_millis(500);

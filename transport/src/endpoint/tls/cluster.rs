@@ -1,4 +1,4 @@
-//! How the nodes of a cluster know each other: by certificates of its authority.
+//! Authenticates the nodes of a cluster by certificates that its CA has signed.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::addr::NodeId;
 use crate::endpoint::EndpointError;
 use crate::identity::{AuthorityPin, NodeCertificate};
 
-/// Accepts, when dialling, a node of the cluster, or exactly one.
+/// A server certificate verifier that accepts any node of the cluster, or only the expected one.
 #[derive(Debug)]
 pub(in crate::endpoint) struct ClusterNode {
     anchor: Anchor,
@@ -23,12 +23,12 @@ pub(in crate::endpoint) struct ClusterNode {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// What is known of the cluster's authority.
+/// The trust anchor with which the peer's certificate is verified.
 #[derive(Debug)]
 pub(in crate::endpoint) enum Anchor {
-    /// Its certificate, or two while another one takes over.
+    /// The CA certificate, or two during a CA rotation.
     Certificates(Vec<CertificateDer<'static>>),
-    /// What a join token says: the node must bring the certificate that fits.
+    /// The CA pin from a join token. The peer must send the matching CA certificate in its chain.
     Pin(AuthorityPin),
 }
 
@@ -66,7 +66,7 @@ impl ServerCertVerifier for ClusterNode {
     owns_its_key!();
 }
 
-/// Looks whether one of these authorities has signed a certificate, and whether it holds now.
+/// Checks that a certificate is signed by one of these CAs and is valid at `now`.
 pub(in crate::endpoint) fn check_signed(
     certificate: &CertificateDer<'_>,
     authorities: &[CertificateDer<'_>],
@@ -78,8 +78,8 @@ pub(in crate::endpoint) fn check_signed(
     verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, algorithms.all)
 }
 
-/// Accepts, when dialled, nodes of the cluster, and peers without a certificate: whether the latter may do what they
-/// ask for is decided when it is known what that is.
+/// Returns a client certificate verifier that accepts cluster members and also peers without a certificate. What the
+/// latter may do is decided later, once the requested protocol is known.
 pub(in crate::endpoint) fn members_or_joiners(
     authorities: &[CertificateDer<'_>],
 ) -> Result<Arc<dyn ClientCertVerifier>, EndpointError> {

@@ -1,4 +1,4 @@
-//! How wardens know each other: by the exact key.
+//! Authenticates wardens by pinned keys.
 
 use std::collections::HashSet;
 use std::sync::{PoisonError, RwLock};
@@ -12,7 +12,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use super::{algorithms, owns_its_key};
 use crate::addr::KeyHash;
 
-/// Accepts exactly the keys that it holds, whoever signed their certificates.
+/// A certificate verifier that accepts only an allowlist of keys, regardless of who signed the certificates.
 #[derive(Debug)]
 pub(in crate::endpoint) struct ExactKeys {
     keys: RwLock<HashSet<KeyHash>>,

@@ -1,4 +1,4 @@
-//! TLS 1.3 on both sides, without resumption, early data or server names.
+//! Mutual TLS 1.3, without session resumption, early data or SNI.
 
 mod cluster;
 mod exact;
@@ -24,7 +24,7 @@ pub(in crate::endpoint) struct Credentials {
     pub(in crate::endpoint) key: PrivateKeyDer<'static>,
 }
 
-/// The accepting side.
+/// Builds the server-side TLS configuration.
 pub(in crate::endpoint) fn server(
     credentials: Credentials,
     verifier: Arc<dyn ClientCertVerifier>,
@@ -42,7 +42,7 @@ pub(in crate::endpoint) fn server(
     Ok(config)
 }
 
-/// The dialling side; a joiner has no credentials yet.
+/// Builds the client-side TLS configuration. A joining node has no credentials yet.
 pub(in crate::endpoint) fn client(
     credentials: Option<Credentials>,
     verifier: Arc<dyn ServerCertVerifier>,
@@ -65,13 +65,14 @@ pub(in crate::endpoint) fn client(
     Ok(config)
 }
 
-/// The certificate that the peer of a handshaked connection has proved to own.
+/// Returns the certificate with which the peer of an established connection authenticated.
 pub(in crate::endpoint) fn end_entity(connection: &quinn::Connection) -> Option<CertificateDer<'static>> {
     let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     chain.into_iter().next()
 }
 
-/// ring with AES-128-GCM first: a tenth faster than AES-256 and no weaker for this purpose.
+/// Returns the `ring` provider with AES-128-GCM preferred, which is about 10 % faster than AES-256 and strong enough
+/// here.
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
@@ -82,7 +83,7 @@ pub(in crate::endpoint) fn algorithms() -> WebPkiSupportedAlgorithms {
     ring::default_provider().signature_verification_algorithms
 }
 
-/// The part of a verifier that is the same for everyone: the peer must own the key of its certificate.
+/// Implements the methods that all verifiers share, which check that the peer has the private key of its certificate.
 macro_rules! owns_its_key {
     () => {
         fn verify_tls12_signature(

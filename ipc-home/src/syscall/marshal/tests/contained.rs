@@ -7,7 +7,7 @@ fn is_contained(nr: u32, placed: &Placed) -> bool {
     Contained::check(nr, &mut placed.clone(), SLOT).is_some()
 }
 
-/// And no pointer of it can be bent out of the slot.
+/// Also checks that redirecting any pointer out of the slot is detected.
 #[test]
 fn what_is_gathered_is_contained() {
     for (nr, args) in calls() {
@@ -25,7 +25,8 @@ fn what_is_gathered_is_contained() {
                         bent.bytes[cell as usize..][..8].copy_from_slice(&elsewhere.to_le_bytes());
                     }
                 }
-                // What the kernel only reads may lie anywhere; only calls that write have cells that matter.
+                // Buffers that the kernel only reads may be anywhere, so nested pointers matter only for calls that
+                // write.
                 let reads = ["writev", "execve", "sendmsg", "sendmmsg", "pselect6"]
                     .contains(&crate::syscall::name(nr));
                 let matters = matches!(pointer, Place::Arg(_)) || !reads;
@@ -57,5 +58,5 @@ fn a_text_is_replaced_by_a_longer_one() {
     assert!(call.set_text(0, b"/a/longer/path"));
     assert_eq!(call.text(0), Some(&b"/a/longer/path"[..]));
     assert!(!call.set_text(0, &[b'x'; SLOT_BYTES as usize]));
-    assert!(placed.args[0] >= output + 144, "it lies where the kernel writes");
+    assert!(placed.args[0] >= output + 144, "the new string overlaps the output buffer");
 }

@@ -1,5 +1,5 @@
-//! Hostile bytes for both ends of a forwarded call: what a guest node asks home to execute, what a program hands to a
-//! call, what home answers.
+//! Fuzzes both ends of a forwarded call: the requests that a guest sends, the arguments that a program passes, and
+//! home's replies.
 
 use std::cell::Cell;
 
@@ -10,13 +10,13 @@ use transport::wire::{self, MESSAGE_BYTES_MAX, WireError};
 use super::*;
 use crate::protocol::{FileClass, FromBody, Issue, ToBody};
 
-/// A program's memory is what is left of the input.
+/// Fake program memory, filled with the rest of the fuzz input.
 pub(super) struct Small {
     bytes: RefCell<Vec<u8>>,
     written: Cell<usize>,
 }
 
-/// A number that mutations know.
+/// Base address of the fake memory: a round number that the mutator is likely to produce.
 const BASE: u64 = 0x1_0000;
 
 impl Small {
@@ -48,7 +48,7 @@ impl Memory for Small {
     }
 }
 
-/// A call as a program makes it: number, bytes that earlier pieces have moved, arguments, memory.
+/// Parses fuzz input into a call number, the bytes transferred by earlier pieces, the arguments and the memory.
 fn taken_apart(input: &[u8]) -> (u32, u64, [u64; 6], &[u8]) {
     let (nr, rest) = input.split_first_chunk().unwrap_or((&[0; 2], &[]));
     let (words, memory) = rest.split_first_chunk::<56>().unwrap_or((&[0; 56], rest));
@@ -57,7 +57,7 @@ fn taken_apart(input: &[u8]) -> (u32, u64, [u64; 6], &[u8]) {
     (u16::from_le_bytes(*nr).into(), from, std::array::from_fn(|_| words.next().unwrap()), memory)
 }
 
-/// Calls of every kind of argument, all with the same memory.
+/// Returns sample calls that cover every kind of argument. All of them use the same memory.
 pub(super) fn calls() -> Vec<(String, [u64; 6])> {
     let at = |offset: u64| BASE + offset;
     let calls: [(i64, [u64; 6]); 21] = [
@@ -86,7 +86,8 @@ pub(super) fn calls() -> Vec<(String, [u64; 6])> {
     calls.into_iter().map(|(nr, args)| (format!("{nr:03}"), args)).collect()
 }
 
-/// A path, a time, a length, two iovecs, a message with its address and control messages, a set and its size, strings.
+/// Returns sample memory with a path, a timespec, a length, two iovecs, a message with address and control data, a
+/// signal set with its size, and a string array.
 pub(super) fn memory() -> Vec<u8> {
     let mut memory = vec![0; 384];
     let mut put = |at: usize, bytes: &[u8]| memory[at..at + bytes.len()].copy_from_slice(bytes);
@@ -119,7 +120,7 @@ fn fault_f45_calls_of_programs_and_answers_of_homes() {
         };
         calls().into_iter().map(call).collect()
     };
-    // Memory that a program has made its calls large for: its own, and the slot at home.
+    // A program can request large buffers, both in its own memory and in the slot at home.
     target!("gather").valid(valid).run(|input| {
         let (nr, from, args, content) = taken_apart(input);
         let body = small(content);
@@ -136,9 +137,9 @@ fn fault_f45_calls_of_programs_and_answers_of_homes() {
             plan.split.map(|split| split.kind),
         );
         let placed =
-            place(plan.request, &plan.image, SLOT_BASE, SLOT_BYTES).expect("home takes what is gathered");
+            place(plan.request, &plan.image, SLOT_BASE, SLOT_BYTES).expect("home must accept every gathered request");
         let result = i64::from(content.len().to_le_bytes()[0]) - 4;
-        // Once what home must not answer, once what it would.
+        // Apply a malformed reply first, then a valid one.
         let hostile = plan.scatter.apply(result, &content[content.len() / 2..], &body);
         let honest = placed.collect(result, |offset, part| {
             assert!(offset as usize + part.len() <= SLOT_BYTES as usize);
@@ -146,7 +147,7 @@ fn fault_f45_calls_of_programs_and_answers_of_homes() {
             Ok::<(), std::convert::Infallible>(())
         });
         let applied =
-            plan.scatter.apply(result, &honest.unwrap(), &body).expect("the guest takes what is collected");
+            plan.scatter.apply(result, &honest.unwrap(), &body).expect("the guest must accept every collected reply");
         assert!(applied == result || applied == -i64::from(libc::EFAULT));
         assert!(body.written.get() <= 2 * SLOT_BYTES as usize);
         if let Some(split) = plan.split {
@@ -191,7 +192,7 @@ fn requests_of_guests() {
         let mut reads = 0;
         let collected = placed.collect(i64::from_le_bytes(*result), |offset, part| {
             reads += 1;
-            assert!(offset as usize + part.len() <= SLOT_BYTES as usize, "it reads outside the slot");
+            assert!(offset as usize + part.len() <= SLOT_BYTES as usize, "collect read outside the slot");
             let _ = placed.anchor.and_then(|anchor| anchor.address_of(offset, part.len()));
             part.fill(*noise);
             Ok::<(), std::convert::Infallible>(())

@@ -69,7 +69,7 @@ fn fault_f45_replies_are_bounded_by_the_programs_room() {
     assert_eq!(apply(&[1, 0, 0, 0, 1]), Ok(8));
 }
 
-/// Arguments that are often pointers into the body, small numbers, or nonsense.
+/// Generates an argument: usually a pointer into the body or a small number, sometimes garbage.
 fn argument() -> impl Strategy<Value = u64> {
     prop_oneof![
         4 => (0..BODY_BYTES as u64).prop_map(|offset| BODY_BASE + offset),
@@ -80,7 +80,7 @@ fn argument() -> impl Strategy<Value = u64> {
     ]
 }
 
-/// Words that make plausible iovecs, headers and length cells.
+/// Generates memory words that form plausible iovecs, headers and length fields.
 fn content() -> impl Strategy<Value = Vec<u64>> {
     proptest::collection::vec(argument(), 64)
 }
@@ -120,7 +120,7 @@ fn any_output() -> impl Strategy<Value = Output> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(3000) })]
 
-    /// Whatever a program passes, what is gathered is accepted at home and the outputs fit the program's room.
+    /// For any arguments, home accepts the gathered request and the outputs fit in the program's buffers.
     #[test]
     fn every_call_goes_the_whole_way(
         nr in 0..NR_END,
@@ -145,7 +145,7 @@ proptest! {
         }
     }
 
-    /// Whatever a guest node sends, home reads and writes inside the slot, and a bounded amount.
+    /// For any request from a guest, home accesses only the slot and produces a bounded reply.
     #[test]
     fn no_request_leaves_the_slot(
         nr in prop_oneof![Just(0u32), 0..480u32],
@@ -163,7 +163,7 @@ proptest! {
                 let end = offset as usize + buf.len();
                 if end <= 4096 { buf.fill(0xff); Ok(()) } else { Err(end) }
             });
-            prop_assert!(reply.expect("collecting stays in the slot").len() <= 4096 + 4 * 4);
+            prop_assert!(reply.expect("collect must stay inside the slot").len() <= 4096 + 4 * 4);
         }
     }
 }

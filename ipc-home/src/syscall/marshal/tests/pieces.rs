@@ -2,7 +2,7 @@ use super::*;
 
 const MANY: usize = 600_000;
 
-/// Makes all pieces of a call; the kernel answers each with the piece's length unless `limit` is reached.
+/// Runs all pieces of a split call. The fake kernel transfers each piece in full until `limit` bytes are reached.
 fn in_pieces(nr: i64, args: [u64; 6], body: &Body, file: FileKind, limit: u64) -> (i64, Vec<[u64; 6]>) {
     let nr = u32::try_from(nr).unwrap();
     let (mut from, mut moved, mut seen) = (0, 0, Vec::new());

@@ -119,7 +119,7 @@ fn recvmsg_brings_back_what_the_kernel_wrote() {
         slot.write(slot.u64(at + 32), &[9; 20]);
         slot.write(at + 40, &20u64.to_le_bytes());
         slot.write(at + 48, &0x20u32.to_le_bytes());
-        // MSG_TRUNC: the datagram was longer than the room.
+        // MSG_TRUNC: the datagram was longer than the buffer.
         100
     });
     assert_eq!(result, 100);
@@ -127,7 +127,7 @@ fn recvmsg_brings_back_what_the_kernel_wrote() {
     assert_eq!(body.get(name, 3), [6, 6, UNTOUCHED]);
     assert_eq!(body.get(control, 21), [vec![9; 20], vec![UNTOUCHED]].concat());
     let after = Header { name: (name, 2), iov, control: (control, 20) }.bytes();
-    assert_eq!(body.get(at_body, 48), after[..48], "pointers stay the program's own");
+    assert_eq!(body.get(at_body, 48), after[..48], "the pointers in the program's header must be unchanged");
     assert_eq!(body.get(at_body + 48, 4), 0x20u32.to_le_bytes());
 }
 

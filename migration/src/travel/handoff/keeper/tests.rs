@@ -4,7 +4,7 @@ const E1: Epoch = Epoch(1);
 const E2: Epoch = Epoch(2);
 const WHOLE: Digest = Digest(7);
 
-/// Asks, and lets the hands do at once what they are told.
+/// Sends a request, completes every resulting action immediately, and returns the replies.
 fn ask(keeper: &mut Keeper, ask: Ask) -> Vec<Answer> {
     let mut answers = Vec::new();
     let mut actions = keeper.step(Event::Asked(ask));

@@ -1,4 +1,4 @@
-//! How an attempt of a task ended.
+//! The result of an attempt of a task.
 
 use std::fmt;
 
@@ -8,46 +8,46 @@ use serde::{Deserialize, Serialize};
 
 use super::reason_bytes_max;
 
-/// How an attempt ended.
+/// The way in which an attempt ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum End {
-    /// It ended by itself.
+    /// The program exited with this code.
     Exit(u8),
-    /// A signal ended it.
+    /// The program was killed by this signal.
     Signal(i32),
-    /// Its time was over.
+    /// The attempt exceeded its time limit.
     TimeLimit,
-    /// It could not be started: `homing run` would have ended with this status.
+    /// The program could not be started.
     NotStarted {
-        /// 125, 126 or 127; see also [`End::out_of_memory`].
+        /// The status that `homing run` would have returned: 125, 126 or 127. See also [`AttemptEnd::out_of_memory`].
         code: u8,
-        /// What `homing run` would have said.
+        /// The error that `homing run` would have printed.
         reason: String,
     },
-    /// The user did not want it any more, or it could never start.
+    /// The user cancelled the task, or it could never start.
     Cancelled {
-        /// Who cancelled it, or what it was waiting for in vain.
+        /// The user who cancelled it, or the dependency that failed.
         reason: String,
     },
-    /// Nobody knows how it ended.
+    /// The result of the attempt is unknown.
     Lost {
-        /// What became of its home.
+        /// Description of what happened to its home or guest.
         reason: String,
     },
 }
 
 impl End {
-    /// Returns the end of an attempt that exceeded its memory limit.
+    /// Returns the result of an attempt that exceeded its memory limit.
     ///
-    /// `End` is replicated and stored, so it cannot gain a variant. `NotStarted` is the one that carries a status and a
-    /// reason and counts as a failure in every release.
+    /// This type is replicated and stored, so it cannot gain a variant. `NotStarted` is the one that carries a status
+    /// and a reason and counts as a failure in every release.
     #[must_use]
     pub fn out_of_memory(used_bytes: u64, limit_bytes: u64) -> End {
         let reason = format!("out of memory: {} used, limit {}", mib(used_bytes), mib(limit_bytes));
         End::NotStarted { code: OUT_OF_MEMORY_CODE, reason }
     }
 
-    /// The same with a reason that is short enough to be remembered for each of so many tasks.
+    /// Truncates the reason to the size that is allowed in a job with `count` tasks.
     pub(in crate::queue) fn shortened(mut self, count: u32) -> End {
         if let End::NotStarted { reason, .. } | End::Cancelled { reason } | End::Lost { reason } = &mut self {
             let end = (0..=reason_bytes_max(count)).rev().find(|at| reason.is_char_boundary(*at));
@@ -56,13 +56,13 @@ impl End {
         self
     }
 
-    /// True for status 0 alone.
+    /// Returns whether the program exited with status 0.
     #[must_use]
     pub fn is_success(&self) -> bool {
         *self == End::Exit(0)
     }
 
-    /// In one word.
+    /// Returns the one-word name of the result.
     #[must_use]
     pub fn word(&self) -> &'static str {
         match self {
@@ -73,7 +73,7 @@ impl End {
         }
     }
 
-    /// The exit status, as a shell has it.
+    /// Returns the exit status as a shell would report it.
     #[must_use]
     pub fn code(&self) -> u8 {
         match self {
@@ -99,10 +99,10 @@ impl fmt::Display for End {
     }
 }
 
-/// As of timeout(1).
+/// Exit status for an exceeded time limit, the same as that of timeout(1).
 pub const TIME_LIMIT_CODE: u8 = 124;
 
-/// As a shell says it of a program that SIGTERM ended.
+/// Exit status of a cancelled task: what a shell reports for a program killed by SIGTERM.
 pub const CANCELLED_CODE: u8 = 143;
 
 /// The status that a shell reports for a program killed by SIGKILL.

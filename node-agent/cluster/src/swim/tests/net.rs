@@ -1,4 +1,4 @@
-//! A network in one thread: it delays and loses, and time goes by at once.
+//! A single-threaded simulated network in virtual time that delays and drops datagrams.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashSet};
@@ -9,18 +9,18 @@ use policy::gossip::MESSAGE_BYTES;
 
 use crate::swim::{Action, Datagram, Event, Start, Swim, Verdict};
 
-/// Nodes that belong to one cluster. A node's number is its place.
+/// A simulated cluster. Each node's number is its index in `nodes`.
 pub(super) struct Net {
     pub(super) nodes: Vec<Option<Swim>>,
     pub(super) members: Vec<NodeNumber>,
     pub(super) now: Duration,
-    /// This part of the datagrams gets lost.
+    /// Fraction of datagrams that are dropped.
     pub(super) lost: f64,
-    /// No datagram passes between two such nodes, the smaller one first.
+    /// Pairs of nodes that cannot exchange datagrams, with the lower number first.
     pub(super) cut: HashSet<(usize, usize)>,
-    /// Bytes that were sent.
+    /// Total bytes sent.
     pub(super) bytes: usize,
-    /// Who was found dead, by whom and when.
+    /// Reported deaths: the dead node, the reporting node and the time.
     pub(super) deaths: Vec<(usize, usize, Duration)>,
     random: Random,
     queue: BinaryHeap<Reverse<(Duration, u64)>>,
@@ -50,7 +50,7 @@ impl Net {
         net
     }
 
-    /// Starts a node's agent, in the place of the one that may run there.
+    /// Starts a node's agent, replacing any agent that is running there.
     pub(super) fn start(&mut self, node: usize, incarnation: u32) {
         let me = Start { node: self.members[node], incarnation };
         let mut swim = Swim::new(me, self.now, self.random.bits());
@@ -65,7 +65,7 @@ impl Net {
             self.queue.pop();
             self.now = time;
             match self.due.remove(&number).unwrap() {
-                // Something else may have been due sooner, and the agent may be another one.
+                // Skip a stale tick: the node may have been ticked earlier, or restarted.
                 Due::Tick(node) if self.nodes[node].as_ref().is_none_or(|swim| swim.next_due() > time) => {}
                 Due::Tick(node) => self.step(node, Event::Tick { now: time }),
                 Due::Arrival { to, bytes } => {
@@ -77,12 +77,12 @@ impl Net {
         self.now = end;
     }
 
-    /// Runs until this is so, and tells how long that took.
+    /// Runs until `condition` holds, and returns the elapsed virtual time.
     pub(super) fn run_until(&mut self, is_so: impl Fn(&Net) -> bool) -> Duration {
         let begin = self.now;
         while !is_so(self) {
             self.run(Duration::from_millis(20));
-            assert!(self.now - begin < Duration::from_secs(120), "it is never so");
+            assert!(self.now - begin < Duration::from_secs(120), "condition not met within 120 s of virtual time");
         }
         self.now - begin
     }
@@ -91,12 +91,12 @@ impl Net {
         self.nodes[by].as_ref()?.verdict(self.members[of])
     }
 
-    /// Those that run, but for this one.
+    /// Returns all running nodes other than `except`.
     pub(super) fn others(&self, than: usize) -> impl Iterator<Item = usize> {
         (0..self.nodes.len()).filter(move |by| *by != than && self.nodes[*by].is_some())
     }
 
-    /// Whether all others say so of a node.
+    /// Returns whether all other running nodes report the given liveness for node `subject`.
     pub(super) fn all_say(&self, of: usize, verdict: Verdict) -> bool {
         self.others(of).all(|by| self.verdict(by, of) == Some(verdict))
     }

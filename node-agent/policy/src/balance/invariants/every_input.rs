@@ -1,4 +1,4 @@
-//! What holds for every input.
+//! Property tests of the policy's invariants.
 
 use proptest::prelude::*;
 
@@ -20,7 +20,7 @@ fn benefit(here: &NodeLoad, there: &NodeLoad, age_s: f64, mem_mib: f64, ties: Ti
     estimate.benefit_s
 }
 
-/// Rounding of a benefit, in seconds.
+/// Tolerance for rounding errors in a benefit, in seconds.
 const ROUNDING_S: f64 = 1e-6;
 
 proptest! {
@@ -99,7 +99,7 @@ proptest! {
         prop_assert!(benefit(&here, &there.with(more, 0.0), age_s, 300.0, ties) <= before + ROUNDING_S);
     }
 
-    /// Of a node that has memory: from one that has none, more memory that leaves is more relief.
+    /// This holds only if the source has free memory: on a swapping node, moving more memory away brings more relief.
     #[test]
     fn i13_more_memory_to_move_is_never_better(
         here in loads(), there in loads(), age_s in 0.0_f64..1000.0, mem_mib in 1.0_f64..4000.0, more in 0.0_f64..4000.0

@@ -1,4 +1,5 @@
-//! Talking to a queue. With a patience, a request is cancelled when that is over, and the queue says whether in time.
+//! Client side of a message queue. A request with a timeout is cancelled when that expires, and the queue reports
+//! whether the cancellation was in time.
 
 use std::io;
 use std::time::Duration;
@@ -9,26 +10,27 @@ use rustix::io::retry_on_intr;
 
 use super::take_line;
 
-/// False if it was not taken, and never will be.
+/// Enqueues a message. Returns false if it timed out, in which case it will never be enqueued.
 ///
 /// # Errors
-/// The queue's refusal; or the connection's, and then the message may have been taken.
+/// Fails if the queue refuses the message, or if the connection fails; in that case the message may have been enqueued.
 pub fn put(queue: &Port, priority: u16, body: &[u8], patience: Option<Duration>) -> io::Result<bool> {
     Ok(ask(queue, &[format!("put {priority}\n").as_bytes(), body].concat(), patience, "ok")?.is_some())
 }
 
-/// Borrows the next message of `from`, or of anybody if that is empty: its priority and sender, and its body.
+/// Receives the next message from the sender `from`, or from any sender if that is empty, without removing it. Returns
+/// its header (priority and sender) and its body.
 ///
 /// # Errors
-/// The connection's.
+/// Fails if the connection fails.
 pub fn get(queue: &Port, from: &str, patience: Option<Duration>) -> io::Result<Option<(String, Vec<u8>)>> {
     ask(queue, format!("get {from}").as_bytes(), patience, "message ")
 }
 
-/// Removes the message that was borrowed.
+/// Acknowledges the last received message, which removes it from the queue.
 ///
 /// # Errors
-/// The connection's; then it may come again.
+/// Fails if the connection fails. The message may then be delivered again.
 pub fn done(queue: &Port) -> io::Result<()> {
     ask(queue, b"done", None, "ok").map(drop)
 }
@@ -49,7 +51,7 @@ fn ask(
     match take_line(&mut body) {
         head if head == "cancelled" => Ok(None),
         head => Ok(Some((
-            head.strip_prefix(expected).ok_or_else(|| io::Error::other("it is no queue"))?.to_owned(),
+            head.strip_prefix(expected).ok_or_else(|| io::Error::other("the port is not a queue"))?.to_owned(),
             body,
         ))),
     }

@@ -1,7 +1,7 @@
-//! `homing port queue`: a server that holds messages, and what its clients say. `docs/ports.md` has the words.
+//! `homing port queue`: a message queue server. `docs/ports.md` describes its protocol.
 //!
-//! Sockets bound what is under way by bytes, and differently across nodes. Here a sender has one message under way until it is
-//! answered, so the bound is exact wherever he is.
+//! Sockets limit data in flight by bytes, and the limit differs across nodes. Here a sender has one message in flight
+//! until it gets a reply, so the bound is exact wherever the sender runs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,12 +18,12 @@ use state::{Client, Letter, Outcome, Queue};
 pub mod client;
 mod state;
 
-/// What a queue holds at most.
+/// Capacity limits of a queue.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Further senders wait; with 0 each waits for a receiver.
+    /// Maximum number of stored messages. Further senders block; with 0, each sender waits for a receiver.
     pub messages: u64,
-    /// Further senders are refused.
+    /// Maximum total size in bytes. Messages beyond it are refused.
     pub bytes: u64,
 }
 
@@ -38,15 +38,15 @@ struct Connection {
     awaits_outcome: bool,
 }
 
-/// Serves for good.
+/// Runs the queue server forever.
 ///
 /// # Errors
-/// When it cannot wait for its clients.
+/// Fails if polling or setting up the clients' sockets fails.
 pub fn serve(root: &Path, listener: &Listener, bounds: Bounds) -> io::Result<()> {
     let descriptors = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: descriptors.maximum, ..descriptors })?;
     let mut server = Server { queue: Queue::new(bounds), clients: BTreeMap::new() };
-    // Without a free descriptor, new clients wait until another one has done something.
+    // When descriptors run out, stop accepting until an existing client becomes ready.
     let mut accepts = PollFlags::IN;
     for next in 0.. {
         let clients = server.clients.values().map(|client| PollFd::new(&client.port, PollFlags::IN));
@@ -88,7 +88,7 @@ impl Server {
         }
     }
 
-    /// `None` if the client is gone, or does not wait for its answers.
+    /// Handles one request. Returns `None` if the client has disconnected or did not wait for its previous reply.
     fn hear(&mut self, client: Client) -> Option<()> {
         let connection = self.clients.get_mut(&client)?;
         let mut message = connection.port.recv().ok()??;
@@ -99,7 +99,7 @@ impl Server {
                 return Some(());
             }
             _ if connection.awaits_outcome => return None,
-            // With its sender's name before it, it could never be delivered.
+            // Refuse a message that would be too large to deliver once the header is prepended.
             _ if message.body.len() as u64 + LETTER_BYTES > BODY_BYTES_MAX
                 || message.rights.len() >= homing_port::RIGHTS_MAX =>
             {
@@ -111,7 +111,7 @@ impl Server {
             }
             ("get", from) => self.queue.get(client, from.to_owned()),
             ("done", "") => self.queue.done(client),
-            _ => return connection.port.refuse("this is a queue: homing port send, homing port recv").ok(),
+            _ => return connection.port.refuse("this port is a queue; use homing port send or homing port recv").ok(),
         }
         connection.awaits_outcome = true;
         Some(())
@@ -142,14 +142,14 @@ impl Server {
     }
 }
 
-/// Removes the first line.
+/// Removes the first line from `body` and returns it.
 fn take_line(body: &mut Vec<u8>) -> String {
     let length = body.iter().position(|byte| *byte == b'\n').map_or(body.len(), |at| at + 1);
     String::from_utf8_lossy(body.drain(..length).as_slice()).trim_end().to_owned()
 }
 
-/// As for POSIX queues on Linux.
+/// The highest message priority, the same as for POSIX queues on Linux.
 pub const PRIORITY_MAX: u16 = 32_767;
 
-/// What a message takes beside its body.
+/// Overhead that is charged for each message in addition to its body.
 const LETTER_BYTES: u64 = 256;

@@ -1,7 +1,7 @@
-//! What a queue decides: no socket, no clock.
+//! The message queue as a pure state machine, without sockets or clocks.
 //!
-//! Every `put` and `get` has exactly one outcome, whenever its `cancel` comes. A message is lent to its receiver, and leaves
-//! the queue when he says that he has it.
+//! Every `put` and `get` has exactly one outcome, no matter when its `cancel` arrives. A delivered message stays in the
+//! queue until its receiver acknowledges it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,7 +13,7 @@ pub(super) type Client = u64;
 #[derive(Debug)]
 pub(super) struct Letter<T> {
     pub(super) priority: u16,
-    /// `HOME/PID`.
+    /// The sender's address, `HOME/PID`.
     pub(super) from: String,
     pub(super) bytes: u64,
     pub(super) content: T,
@@ -22,7 +22,7 @@ pub(super) struct Letter<T> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Done,
-    /// See [`Queue::lent_to`].
+    /// A message is ready for the receiver; see [`Queue::unacked_message`].
     Lent,
     Cancelled,
     NoMemory,
@@ -31,12 +31,12 @@ pub(super) enum Outcome {
 pub(super) struct Queue<T> {
     bounds: Bounds,
     stored: BTreeMap<(Reverse<u16>, u64), Entry<T>>,
-    /// Those for which there is no room, in the order in which they came.
+    /// Messages that wait for capacity, in arrival order.
     waiting: VecDeque<Entry<T>>,
     lent: BTreeMap<Client, Entry<T>>,
-    /// Each with the sender that it asks for, or an empty name.
+    /// Waiting receivers, each with the sender that it asks for, or an empty string for any sender.
     receivers: VecDeque<(Client, String)>,
-    /// Stored, or lent from the store.
+    /// Number of messages that use capacity: stored ones, and unacknowledged ones that came from the store.
     held: u64,
     bytes: u64,
     serial: u64,
@@ -46,9 +46,10 @@ pub(super) struct Queue<T> {
 struct Entry<T> {
     letter: Letter<T>,
     serial: u64,
-    /// As long as he waits for his outcome.
+    /// The sender, while it is still waiting for its outcome.
     sender: Option<Client>,
-    /// He has cancelled while it was lent: that holds if it comes back.
+    /// Whether the sender cancelled while the message was unacknowledged. The cancellation takes effect if the message
+    /// is requeued.
     is_recalled: bool,
 }
 
@@ -82,7 +83,7 @@ impl<T> Queue<T> {
         self.lent.get(&client).map(|entry| &entry.letter)
     }
 
-    /// The receiver has what was lent to him.
+    /// Acknowledges the message that was delivered to `client`.
     pub(super) fn done(&mut self, client: Client) {
         if let Some(entry) = self.lent.remove(&client) {
             self.held -= u64::from(entry.sender.is_none());
@@ -92,7 +93,7 @@ impl<T> Queue<T> {
         self.settle();
     }
 
-    /// Does nothing if the outcome is on its way.
+    /// Cancels the client's pending request. Does nothing if its outcome is already decided.
     pub(super) fn cancel(&mut self, client: Client) {
         let is_his = |entry: &Entry<T>| entry.sender == Some(client);
         self.lent.values_mut().filter(|entry| is_his(entry)).for_each(|entry| entry.is_recalled = true);
@@ -167,7 +168,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
-        /// Senders have even numbers and send these; receivers have odd ones.
+        /// Senders have even IDs and send their ID as the message; receivers have odd IDs.
         #[test]
         fn ch3_a_message_arrives_once_exactly_if_its_sender_is_told_so(
             messages in 0..3u64,

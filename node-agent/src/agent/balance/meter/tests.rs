@@ -28,17 +28,18 @@ fn shell(script: &str) -> Program {
 #[test]
 fn who_computes_asks_for_a_processor_and_who_sleeps_for_none() {
     let (busy, idle) = (shell("while :; do :; done"), shell("read x"));
-    // What it reads while it begins is not what it is about.
+    // Wait until the shell is past the reads of its startup, which would count as calls.
     while machine::proc::process(busy.0.id()).is_none_or(|process| process.cpu_ticks < 5) {
         std::thread::sleep(Duration::from_millis(5));
     }
     let subjects = [subject(vec![busy.0.id()]), subject(vec![idle.0.id()])];
     let (mut meter, began) = (Meter::default(), std::time::Instant::now());
-    // A wait for a processor is counted when it is over, so a crowded machine takes some looks to tell it from rest.
+    // Run-queue time is accounted only when the wait ends, so on a busy machine it takes a few samples to distinguish
+    // it from sleep.
     let [busy, idle] = loop {
         meter.look(began.elapsed(), &subjects);
         let [busy, idle] = subjects.each_ref().map(|subject| *meter.get(&subject.process).unwrap());
-        // Others who run here interrupt it, which looks like calls.
+        // Preemption by other processes looks like blocking calls.
         let is_busy = busy.demand > 0.6 && busy.calls_per_cpu_s() < 1000.0;
         if is_busy && idle.demand < 0.1 || began.elapsed() > Duration::from_secs(60) {
             break [busy, idle];
@@ -85,7 +86,7 @@ fn waiting_for_calls_away_from_home_is_no_idleness() {
     let idle = shell("read x");
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     while !migration::procfs::text(format!("/proc/{}/syscall", idle.0.id())).unwrap().starts_with("0 0x0 ") {
-        assert!(std::time::Instant::now() < deadline, "the shell does not wait for its input");
+        assert!(std::time::Instant::now() < deadline, "the shell never blocked reading its input");
         std::thread::yield_now();
     }
     let demand = |calls_per_s, told| {
@@ -97,9 +98,9 @@ fn waiting_for_calls_away_from_home_is_no_idleness() {
         }
         meter.demand()
     };
-    assert!(demand(500.0, 1.0) > 0.99, "it computed before it came");
-    assert!(demand(500.0, 0.1) < 0.11, "it did not");
-    assert!(demand(1.0, 1.0) < 0.02, "it does not any more");
+    assert!(demand(500.0, 1.0) > 0.99, "a process that was CPU-bound before it arrived must keep its demand");
+    assert!(demand(500.0, 0.1) < 0.11, "a process that was mostly idle before must keep a low demand");
+    assert!(demand(1.0, 1.0) < 0.02, "a process that has stopped making calls must count as idle");
 }
 
 #[test]
@@ -108,7 +109,7 @@ fn what_was_done_after_a_rest_is_counted_from_its_end() {
     let subject = |rests, rested_until| Subject { rests, rested_until, ..subject(vec![busy.0.id()]) };
     let (mut meter, began) = (Meter::default(), std::time::Instant::now());
     meter.look(Duration::ZERO, &[subject(false, None)]);
-    // By the clock of the looks it rests for a minute and then computes for as long as it really does.
+    // On the meter's clock the process is idle for a minute, and then computes for as long as it does in real time.
     let rested_until = Duration::from_secs(60);
     (1..=60).for_each(|second| meter.look(Duration::from_secs(second), &[subject(true, None)]));
     busy.0.stdin.as_ref().unwrap().write_all(b"\n").unwrap();
@@ -119,7 +120,7 @@ fn what_was_done_after_a_rest_is_counted_from_its_end() {
     assert!(seen.asked_s > 0.3 && seen.asked_s < 0.7, "{seen:?}");
 }
 
-/// Prints what a look costs: it is taken once a second.
+/// Prints the cost of one measurement, which is taken once a second.
 #[test]
 fn a_hundred_families_cost_less_than_a_hundredth_of_a_processor() {
     let programs: Vec<Program> = (0..100).map(|_| shell("read x")).collect();
@@ -132,6 +133,6 @@ fn a_hundred_families_cost_less_than_a_hundredth_of_a_processor() {
         costs.push(processor_time() - before);
     }
     costs.sort_unstable();
-    println!("a look at 100 families takes {:.1?}", costs[5]);
+    println!("measuring 100 families takes {:.1?}", costs[5]);
     assert!(costs[5] < Duration::from_millis(10), "{costs:.1?}");
 }

@@ -14,13 +14,13 @@ fn admitter(dir: &std::path::Path) -> Admitter {
 
 async fn request(admitter: &Admitter, name: &str, server: bool) -> JoinRequest {
     let made = admitter.create_token(Duration::from_secs(60), server).await.unwrap();
-    let Response::Token { token, .. } = made else { panic!("no token") };
+    let Response::Token { token, .. } = made else { panic!("expected a token response") };
     let (_, request_der) = NodeIdentity::for_joiner().unwrap();
     JoinRequest { token: token.parse().unwrap(), name: name.into(), request_der }
 }
 
 fn tokens(admitter: &Admitter) -> Vec<TokenInfo> {
-    let Response::Tokens(tokens) = admitter.list_tokens().unwrap() else { panic!("no list") };
+    let Response::Tokens(tokens) = admitter.list_tokens().unwrap() else { panic!("expected a token list response") };
     tokens
 }
 
@@ -74,7 +74,7 @@ async fn a_member_gets_another_certificate_for_its_own_key_only() {
     assert!(admitter.renew(NodeId([9; 32]), &of_another_key).unwrap_err().contains("does not belong"));
 }
 
-/// It was off for so long that nobody talks to it any more.
+/// The node was off for so long that its certificate expired, so no peer accepts its connections.
 #[tokio::test]
 async fn a_member_whose_certificate_has_ended_shows_its_key() {
     let dir = tempfile::tempdir().unwrap();
@@ -89,7 +89,7 @@ async fn a_member_whose_certificate_has_ended_shows_its_key() {
     };
     let refused = admitter.decide(&again(stranger_der)).await;
     assert!(matches!(refused, Err(JoinRefusal::Signing(why)) if why.contains("does not belong")));
-    // The request of its first certificate is one for the same key.
+    // The original certificate request is for the same key.
     let granted = admitter.decide(&again(joining.request_der)).await.unwrap();
     assert_eq!(NodeIdentity::certified(&granted.certificate_pem).unwrap(), bravo);
 }

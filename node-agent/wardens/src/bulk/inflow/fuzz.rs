@@ -1,4 +1,4 @@
-//! Hostile bytes for whoever receives memory: a frame's header and its tail.
+//! Fuzzes the memory receiver with arbitrary frame headers and tails.
 
 use fuzzing::messages::encoded;
 use fuzzing::{Outcome, target};
@@ -59,7 +59,7 @@ fn frames_of_memory() {
         let pages = |runs: &[Run]| runs.iter().map(|run| u64::from(run.pages)).sum::<u64>();
         assert!(
             placed.as_ref().is_none_or(|placed| pages(placed) == pages(runs)),
-            "every page has its place"
+            "staging must keep the number of pages"
         );
         let data =
             unpacked(&Bytes::copy_from_slice(tail), *unpacked_bytes).map_err(|error| error.to_string());

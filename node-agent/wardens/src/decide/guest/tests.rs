@@ -5,7 +5,7 @@ const E2: Epoch = Epoch(2);
 const WHOLE: Digest = Digest(7);
 const LEASE: Duration = Duration::from_secs(100);
 
-/// Home asks, and the hands do at once what they are told; what was to be done.
+/// Sends a request from home, completes every resulting step immediately, and returns all actions.
 fn ask(guest: &mut Guest, ask: Ask) -> Vec<GuestAction> {
     let mut due = guest.step(GuestEvent::Asked(ask));
     let mut done = Vec::new();
@@ -107,7 +107,7 @@ fn a_question_of_home_lets_a_held_family_go_on_but_not_the_word_that_ends_it() {
 #[test]
 fn it_ends_once() {
     let mut guest = running();
-    assert_eq!(guest.step(GuestEvent::Fenced(E2)), [], "of another epoch");
+    assert_eq!(guest.step(GuestEvent::Fenced(E2)), [], "fencing another epoch must have no effect");
     assert_eq!(guest.step(GuestEvent::Fenced(E1)), [GuestAction::End(End::Told)]);
     assert_eq!(silent(&mut guest, 100), []);
     assert_eq!(running().step(GuestEvent::Orphaned), [GuestAction::End(End::Orphaned)]);

@@ -19,7 +19,7 @@ fn answer(ask: Ask) -> Option<Answer> {
     })
 }
 
-/// Orders the family to a seat, and answers everything at once until this is asked for; all that was to be done.
+/// Requests a migration and replies to each step immediately, up to the request named `until`. Returns all actions.
 fn order(home: &mut Home, to: Seat, until: &str) -> Vec<HomeAction> {
     if let Seat::Guest(guest) = to {
         home.step(HomeEvent::Joined(guest));
@@ -48,9 +48,9 @@ fn at(guest: Incarnation) -> Home {
     home
 }
 
-/// The seat that was asked last, and for what.
+/// Returns the pending request and its recipient.
 fn asked(home: &Home) -> (Seat, Ask) {
-    home.residence().asked().expect("something is awaited")
+    home.residence().asked().expect("a request must be pending")
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn a_second_order_is_refused_and_does_not_concern_the_first() {
     );
     assert!(home.awaits(copying.0, copying.1) && home.hears(A));
     assert_eq!(home.step(HomeEvent::Ordered(Seat::Guest(A))), [HomeAction::Refused(Reason::Busy)]);
-    assert!(home.hears(A), "the first order needs it");
+    assert!(home.hears(A), "the first migration still needs this guest warden");
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn with_nobody_to_take_it_back_the_next_seat_is_asked_again() {
     order(&mut home, Seat::Guest(B), "start");
     let (seat, start) = asked(&home);
     assert_eq!(home.step(HomeEvent::Gone(A)), []);
-    assert!(home.awaits(seat, start), "whoever waits for it goes on");
+    assert!(home.awaits(seat, start), "the start request must still be pending");
     assert_eq!(home.step(HomeEvent::Failed(seat, start)), [HomeAction::Tell(seat, start)]);
     assert!(matches!(home.step(HomeEvent::Gone(B))[..], [HomeAction::Lost(Reason::Gone(_))]));
 }
@@ -123,7 +123,7 @@ fn only_the_death_of_the_body_s_own_warden_ends_a_family() {
     let undone = home.step(HomeEvent::Gone(B));
     assert!(matches!(undone[..], [HomeAction::Tell(Seat::Guest(A), Ask::GoOn { .. })]), "{undone:?}");
     assert_eq!(home.step(HomeEvent::Gone(A)), [HomeAction::Lost(Reason::Gone(Seat::Guest(A)))]);
-    assert_eq!(home.step(HomeEvent::Gone(A)), [], "it dies once");
+    assert_eq!(home.step(HomeEvent::Gone(A)), [], "a warden's death must be handled only once");
     assert_eq!(order(&mut home, Seat::Guest(B), "").last(), Some(&HomeAction::Refused(Reason::Lost)));
     assert!(!home.hears(B));
 }
@@ -132,7 +132,7 @@ fn only_the_death_of_the_body_s_own_warden_ends_a_family() {
 fn a_program_that_does_not_become_a_deputy_ends_its_family() {
     let mut home = Home::new(Epoch(0));
     order(&mut home, Seat::Guest(A), "start");
-    let (seat, Ask::Start(epoch)) = asked(&home) else { panic!("not started") };
+    let (seat, Ask::Start(epoch)) = asked(&home) else { panic!("expected a pending start request") };
     let moved = home.step(HomeEvent::Heard(seat, Answer::Runs(epoch)));
     let [HomeAction::Tell(Seat::Home, discard @ Ask::Discard(_)), HomeAction::Moved] = moved[..] else {
         panic!("{moved:?}")

@@ -1,4 +1,5 @@
-//! The kinds of objects that a way can stand for, and how their bytes are taken out and put back.
+//! The kinds of kernel objects that a direct channel can replace, and how their buffered bytes are drained and
+//! restored.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
@@ -19,7 +20,8 @@ use rustix::net::{
 use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
 use rustix::process::{Gid, Uid, getpid};
 
-/// Those for what an end reads and writes, if it has no state or option that a way lacks.
+/// Returns an end's inbound and outbound capacities, or `None` if it has state or options that a direct channel cannot
+/// emulate.
 pub(super) fn capacities(open: Open, file: &OwnedFd, other: &OwnedFd) -> Option<(Capacity, Capacity)> {
     let both = match open {
         Open::Pipe(_, false) => (Capacity::Pipe(fcntl_getpipe_size(file).ok()?), Capacity::None),
@@ -34,7 +36,7 @@ pub(super) fn capacities(open: Open, file: &OwnedFd, other: &OwnedFd) -> Option<
 fn of_socket(socket: &OwnedFd) -> Option<Capacity> {
     let has_default = |(option, default): &(i32, u32)| {
         let mut value = [0; 16];
-        // Or this kernel has no such option.
+        // An error means that this kernel does not have the option.
         sockopt::get(socket.as_fd(), *option, &mut value).is_err()
             || u128::from_le_bytes(value) == u128::from(*default)
     };
@@ -52,7 +54,8 @@ fn capacity(socket: &OwnedFd) -> Option<Capacity> {
     }
 }
 
-/// That may need twice the buffer, and in a container root has limits, too.
+/// Returns whether bytes could be restored into a socket of this size. That may need twice the buffer, and even root
+/// has limits in a container.
 fn can_pour(size: usize) -> bool {
     let Ok((trial, _peer)) = fds::socket_pair() else { return false };
     resize(&trial, 2 * size).is_ok()
@@ -61,12 +64,12 @@ fn can_pour(size: usize) -> bool {
 }
 
 fn resize(socket: impl AsFd, size: usize) -> Result<(), Errno> {
-    // The kernel doubles what it is given.
+    // The kernel doubles the requested size.
     set_socket_send_buffer_size_force(&socket, size / 2)
         .or_else(|_| set_socket_send_buffer_size(&socket, size / 2))
 }
 
-/// The address that `recvmsg` gives with what this end receives.
+/// Returns the sender address that `recvmsg` reports on this end.
 pub(super) fn sender(file: &OwnedFd) -> Vec<u8> {
     let Some(peer) = getpeername(file).ok().flatten().and_then(|peer| SocketAddrUnix::try_from(peer).ok())
     else {
@@ -80,7 +83,7 @@ pub(super) fn sender(file: &OwnedFd) -> Vec<u8> {
     }
 }
 
-/// Takes out what is unread, as it stands in a queue. A pipe must be open without blocking.
+/// Drains the unread bytes, in the format of a channel queue. A pipe must be open in non-blocking mode.
 pub(super) fn drain(from: &OwnedFd, capacity: Capacity) -> Vec<u8> {
     let mut buffer = vec![0; ioctl_fionread(from).map_or(0, |bytes| usize::try_from(bytes).unwrap_or(0))];
     let mut receive =
@@ -110,10 +113,10 @@ pub(super) fn drain(from: &OwnedFd, capacity: Capacity) -> Vec<u8> {
     all
 }
 
-/// Puts such bytes back, by the other end.
+/// Restores drained bytes by writing them to the other end.
 ///
 /// # Errors
-/// The kernel's; a part of them is lost then.
+/// Returns the kernel's error, in which case some of the bytes are lost.
 pub(super) fn pour(into: &OwnedFd, capacity: Capacity, mut bytes: &[u8]) -> io::Result<()> {
     match capacity {
         _ if bytes.is_empty() => Ok(()),
@@ -122,7 +125,7 @@ pub(super) fn pour(into: &OwnedFd, capacity: Capacity, mut bytes: &[u8]) -> io::
             match rustix::io::write(into, bytes) {
                 Ok(written) if written == bytes.len() => return Ok(()),
                 Ok(written) => bytes = &bytes[written..],
-                // An outsider has taken the room.
+                // Another process has filled the pipe, so enlarge it.
                 Err(Errno::AGAIN) if let present @ ..PIPE_BYTES_MAX = fcntl_getpipe_size(into)? => {
                     fcntl_setpipe_size(into, present + size)?;
                 }
@@ -143,7 +146,8 @@ pub(super) fn pour(into: &OwnedFd, capacity: Capacity, mut bytes: &[u8]) -> io::
     }
 }
 
-/// In the name of nobody, as the kernel has it for what was sent before anybody asked for credentials. It must not pass for root's.
+/// Sends all bytes with the credentials of user `nobody`, as the kernel reports for data sent before credentials were
+/// requested. The data must not appear to come from root.
 fn send_whole(socket: &OwnedFd, bytes: &[u8]) -> Result<(), Errno> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmCredentials(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -160,7 +164,7 @@ fn send_whole(socket: &OwnedFd, bytes: &[u8]) -> Result<(), Errno> {
 const NOBODY: u32 = 65_534;
 const PIPE_BYTES_MAX: usize = 16 << 20;
 
-/// Options that change what a read or a write does.
+/// Socket options that affect reads or writes, with their default values.
 const DEFAULTS: [(i32, u32); 10] = [
     (libc::SO_PASSCRED, 0),
     (libc::SO_PASSSEC, 0),
@@ -191,7 +195,7 @@ mod tests {
     #[test]
     fn a_way_takes_what_the_kernel_takes_and_the_kernel_takes_it_back() {
         if !can_pour(212_992) {
-            return println!("this needs root");
+            return println!("skipped: this test needs root");
         }
         for kind in [SocketType::STREAM, SocketType::SEQPACKET] {
             for length in [1, 193, 705, 1729, 3777, 7873, 16_065, 36_544, 100_000] {

@@ -1,4 +1,4 @@
-//! The hands of [`ipc_home::ways`] at home: each end that is lent does what its [`Loan`] says.
+//! Home's driver for [`ipc_home::ways`]: performs the actions of each offloaded end's [`Loan`] state machine.
 
 mod kinds;
 mod object;
@@ -32,7 +32,7 @@ use crate::common::{Readiness, watch};
 use crate::handoff::ToGuest;
 
 pub(super) enum WayEvent {
-    /// By the home warden with this pid.
+    /// The home warden with this PID has connected.
     Called(UnixStream, u32),
     Heard(WayId, Option<Word>),
     Surveyed(Box<Surveyed>),
@@ -41,25 +41,25 @@ pub(super) enum WayEvent {
     OutsidersChanged(WayId),
 }
 
-/// Those of one family.
+/// The offloaded ends of one family.
 #[derive(Default)]
 pub(super) struct Loans {
     last: WayId,
     lent: BTreeMap<WayId, Lent>,
     wishes: Wishes,
-    /// They wait for the next survey.
+    /// Ends that are waiting for the next survey.
     to_examine: Vec<WayId>,
     is_surveying: bool,
-    /// Those of all objects; none if this warden cannot have ways.
+    /// The epoll instance that collects the alarms of all objects, or `None` if this warden cannot use direct channels.
     alarms: Option<OwnedFd>,
     is_ending: bool,
 }
 
 struct Lent {
     loan: Loan,
-    /// The number of the guest warden.
+    /// Number of the guest warden.
     guest: u64,
-    /// The pid of the other home warden, and what is said to it.
+    /// PID of the other end's home warden. `to_partner` sends messages to it.
     warden: u32,
     words: mpsc::UnboundedSender<Word>,
     /// A descriptor of the end, and its inode.
@@ -111,7 +111,7 @@ impl HomeWarden {
         self.survey_if_due();
     }
 
-    /// A word of the guest warden of this number.
+    /// Handles a channel report from the guest warden with this number.
     pub(super) fn on_report(&mut self, guest: u64, way: WayId, report: Report) {
         let Some(lent) = self.loans.lent.get_mut(&way).filter(|lent| lent.guest == guest) else { return };
         if let Report::Rest { calls, .. } = report {
@@ -127,7 +127,7 @@ impl HomeWarden {
             .for_each(|way| self.step_loan(way, LoanEvent::Guest(None)));
     }
 
-    /// The family has a new descriptor, maybe of what is lent.
+    /// Starts the fallback of any channel that a new descriptor of the family refers to, and returns those channels.
     pub(super) fn fold_ways_of(&mut self, descriptor: Descriptor) -> Vec<WayId> {
         let open = if self.loans.lent.is_empty() { None } else { open_as(descriptor) };
         let is_of_it = |lent: &Lent| {
@@ -137,7 +137,8 @@ impl HomeWarden {
         self.ways_where(is_of_it)
     }
 
-    /// The ways that a thread must not use once it has heard from home now: it may have waited for its partner's death.
+    /// Processes pending alarms and returns the channels that are falling back. A thread must learn of them before its
+    /// next reply, which may reveal that its peer process has died.
     pub(super) fn folding_ways(&mut self) -> Vec<WayId> {
         let Some(alarms) = self.loans.alarms.as_ref().filter(|_| !self.loans.lent.is_empty()) else {
             return Vec::new();
@@ -152,7 +153,7 @@ impl HomeWarden {
         self.ways_where(|lent| lent.loan.awaits_guest())
     }
 
-    /// Before a move.
+    /// Makes all channels fall back before a migration, and waits until they have.
     pub(super) async fn fold_ways(&mut self) -> Result<(), String> {
         self.fold_where(|_| true);
         if let Ok(Some(())) =
@@ -164,15 +165,17 @@ impl HomeWarden {
             self.loans.lent.values().find_map(|lent| lent.loan.partner()).map(|partner| partner.node.clone());
         let node = node.unwrap_or_default();
         Err(format!(
-            "bytes between it and a program at {node} have not come home; try again when both nodes answer"
+            "data in transit between it and a program at {node} could not be returned to the home \
+             node; try again when both nodes respond"
         ))
     }
 
-    /// Before this warden ends: what the family has written may still be at a guest.
+    /// Makes all channels fall back before this warden exits, because data that the family wrote may still be at a
+    /// guest.
     pub(super) async fn end_ways(&mut self) {
         self.loans.is_ending = true;
         self.fold_where(|_| true);
-        // Each guest answers, or is given up at the end of its lease.
+        // No timeout is needed: each guest either responds or is given up when its lease expires.
         let _ = self.meanwhile(std::future::pending(), |home| home.loans.lent.is_empty().then_some(())).await;
     }
 
@@ -196,13 +199,13 @@ impl HomeWarden {
             && let Some(action) = lent.actions.pop_front()
         {
             match action {
-                // Of one that is gone the loan hears by itself.
+                // If the guest warden is gone, the state machine gets a separate event for that.
                 LoanAction::Order(order) => drop(self.guests.say(lent.guest, ToGuest::Way(way, order))),
                 LoanAction::Say(word) => drop(lent.words.send(word)),
                 LoanAction::Drain => self.loans.to_examine.push(way),
                 LoanAction::Pour(bytes, watches) => self.pour(lent.object.take(), bytes, &watches),
                 LoanAction::Forget => {
-                    tracing::debug!(way, lent.calls, "a way is over");
+                    tracing::debug!(way, lent.calls, "a direct channel was closed");
                     return lent
                         .found
                         .into_iter()
@@ -217,10 +220,10 @@ impl HomeWarden {
         if let Some(object) = object
             && let Err(error) = object.pour(bytes, watches)
         {
-            tracing::error!(%error, "a way cannot be folded");
+            tracing::error!(%error, "cannot restore the unread data of a direct channel");
             self.leave(
                 LOST_FILE,
-                &format!("killed, since a pipe or socket did not take its unread bytes back: {error}"),
+                &format!("killed, because unread data could not be written back to a pipe or socket: {error}"),
             );
             object.kill_holders();
         }

@@ -1,5 +1,5 @@
-//! The kernel's pipe or connection while an end of it is lent. The warden has both ends open, so that nobody sees an end of file
-//! before the last bytes are back, also if a program is killed.
+//! The kernel's pipe or socket pair while one of its ends is offloaded. The warden keeps both ends open, so that no
+//! reader sees end of file before the last bytes are restored, even if a program is killed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,23 +22,23 @@ pub(super) struct Object {
     found: Found,
     reads: OwnedFd,
     writes: OwnedFd,
-    /// Of the holders of both ends.
+    /// Pidfds of the processes that hold either end.
     processes: BTreeMap<u32, OwnedFd>,
-    /// Readable when one of them has ended, or an outsider has written.
+    /// An epoll instance that becomes readable when one of those processes exits or an outsider writes to the object.
     _alarm: OwnedFd,
 }
 
 impl Object {
-    /// Takes hold of it, with its alarm among `alarms` until it is dropped.
+    /// Opens both ends of the object, and registers its alarm with `alarms` until it is dropped.
     pub(super) fn seize(found: &Found, way: WayId, alarms: &OwnedFd) -> Option<Object> {
         let own = found.end.holders.first()?.0;
         let (mut reads, mut writes) = (fetch(own)?, fetch(*found.others.first()?)?);
-        // Root is about to write there, and the programs may have put anything under these numbers.
+        // Verify both descriptors: root is about to write to them, and the programs may have replaced them.
         if [&reads, &writes].map(|file| open_as(ours(file))) != [Some(found.open), Some(found.opposite)] {
             return None;
         }
         if let Open::Pipe(..) = found.open {
-            // The flags of the programs' descriptors are theirs.
+            // Reopen the pipe, so that the flags of the programs' own descriptors stay unchanged.
             let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
             reads = rustix::fs::open(format!("/proc/self/fd/{}", reads.as_raw_fd()), flags, Mode::empty())
                 .ok()?;
@@ -58,21 +58,22 @@ impl Object {
         fits.then(|| Object { found: found.clone(), reads, writes, processes, _alarm: alarm })
     }
 
-    /// Removes these watches and takes the unread bytes out; `None`, with all as before, if that cannot be done.
+    /// Removes these epoll watches and drains the unread bytes. Returns `None`, leaving everything unchanged, if that
+    /// fails.
     pub(super) fn drain(&self, watches: &[Watch]) -> Option<Vec<u8>> {
         let removed = watches.iter().take_while(|watch| self.control(watch, None).is_ok()).count();
         if removed < watches.len() {
             self.watch(&watches[..removed])
-                .unwrap_or_else(|error| tracing::error!(%error, "a watch is lost"));
+                .unwrap_or_else(|error| tracing::error!(%error, "cannot restore an epoll registration"));
             return None;
         }
         Some(kinds::drain(&self.reads, self.found.end.inbound))
     }
 
-    /// Gives both back.
+    /// Restores the unread bytes and the epoll watches.
     ///
     /// # Errors
-    /// The kernel's; the holders must not go on then.
+    /// Returns the kernel's error. The processes that hold the end must not continue in that case.
     pub(super) fn pour(&self, mut bytes: Vec<u8>, watches: &[Watch]) -> io::Result<()> {
         let capacity = self.found.end.inbound;
         if !bytes.is_empty() && self.has_had_a_visitor() {
@@ -82,7 +83,8 @@ impl Object {
         self.watch(watches)
     }
 
-    /// Whether somebody has written by `/proc/PID/fd` and is gone again, so that his bytes can be put behind the way's.
+    /// Returns whether an outsider wrote through `/proc/PID/fd` and has closed the object again, so that its bytes can
+    /// be placed after the channel's.
     fn has_had_a_visitor(&self) -> bool {
         self.has_foreign_bytes() && self.outsiders().is_empty()
     }
@@ -118,17 +120,17 @@ impl Object {
             .and_then(|epoll| Ok((epoll, pidfd::get_fd(process, watch.fd)?)))
         {
             Ok((epoll, file)) => Ok(control_as(epoll.as_fd(), file.as_fd(), watch.fd, entry)?),
-            // It has been killed.
+            // The process has been killed.
             Err(errno) if matches!(errno.0, libc::ESRCH | libc::EBADF) => Ok(()),
             Err(errno) => Err(errno.into()),
         }
     }
 
-    /// Ends those who would miss bytes.
+    /// Kills the processes that hold this end, because they would miss data.
     pub(super) fn kill_holders(&self) {
         for process in self.found.end.holders.iter().filter_map(|(holder, _)| self.processes.get(&holder.pid))
         {
-            // Or it is gone already.
+            // The process may have exited already.
             let _ = pidfd::send_signal(process.as_fd(), libc::SIGKILL);
         }
     }

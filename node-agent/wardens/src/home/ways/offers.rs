@@ -1,4 +1,5 @@
-//! From a wish to a drained object. An end is examined twice: for the offer, and when no call can change it any more.
+//! Takes an end from a guest's channel request to a drained object. The end is examined twice: for the offer, and again
+//! once no call can change it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ use crate::home::HomeWarden;
 use crate::home::events::Event;
 use crate::home::guests::Guest;
 
-/// A survey, with all that had waited for it when it began.
+/// A completed survey, with the requests and channels that were waiting for it when it started.
 pub(in crate::home) struct Surveyed {
     survey: Survey,
     took: Duration,
@@ -24,7 +25,8 @@ pub(in crate::home) struct Surveyed {
 }
 
 impl HomeWarden {
-    /// The guest to which one more end can be lent. All that a confined family does is to be seen at home.
+    /// Returns the guest to which another end can be offloaded, if any. Confined families are excluded, because home
+    /// must see all their calls.
     fn borrower(&self) -> Option<&Guest> {
         let has_room = self.loans.alarms.is_some() && self.loans.lent.len() < Ways::MAX;
         let stays = self.under_way.is_none() && !self.loans.is_ending && !self.residence().is_lost();
@@ -101,7 +103,7 @@ impl HomeWarden {
 
     fn grant(&mut self, survey: &Survey, wish: Descriptor) -> Option<()> {
         let open = open_as(wish).filter(|open| !self.is_lent(*open))?;
-        // Of two wardens one alone begins. Relays join offers that cross.
+        // Only one of two wardens starts the offer. Relays merge offers that cross.
         let found = survey
             .examine(wish, None)
             .map(|(found, _)| found)
@@ -149,7 +151,7 @@ impl HomeWarden {
         let (found, watches) = survey
             .examine(descriptor, Some(lent.warden))
             .filter(|(found, _)| found.open.inode() == Some(inode))?;
-        // One that is between two programs may stay at home.
+        // A process in the middle of `execve` may end up staying at home.
         if found.end.holders.iter().any(|(holder, _)| self.programs.concern(holder.pid)) {
             return None;
         }
@@ -158,7 +160,7 @@ impl HomeWarden {
             Some(offered) if *offered == found && lent.loan.wants_draining() => {
                 let object = Object::seize(&found, way, self.loans.alarms.as_ref()?)?;
                 let bytes = object.drain(&watches)?;
-                tracing::debug!(way, ?descriptor, "an end is lent");
+                tracing::debug!(way, ?descriptor, "offloaded a pipe or socket end to a direct channel");
                 lent.object = Some(object);
                 Some(LoanEvent::Drained(bytes, watches))
             }

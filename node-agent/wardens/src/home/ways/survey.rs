@@ -1,4 +1,4 @@
-//! Who has which pipes and sockets on this machine, and so whether an end can be lent.
+//! Finds which processes on this machine hold which pipes and sockets, to decide whether an end can be offloaded.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,23 +14,24 @@ use rustix::process::{Resource, getrlimit};
 
 use super::kinds;
 
-/// One walk through `/proc`.
+/// The result of one scan of all descriptors in `/proc`.
 #[derive(Debug, Default)]
 pub(in crate::home) struct Survey {
     holders: BTreeMap<Open, Vec<Descriptor>>,
     epolls: Vec<Descriptor>,
-    /// Nobody can tell which files these are, so any object may have one more holder.
+    /// Whether any socket has passed descriptors queued. They cannot be identified, so any object may have another
+    /// holder.
     has_rights_in_flight: bool,
 }
 
-/// An end that one family has alone, as has another, or the same, the other end.
+/// An end that can be offloaded: only one family holds it, and only one family (possibly the same) holds the other end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Found {
     pub(super) open: Open,
     pub(super) end: End,
     pub(super) opposite: Open,
     pub(super) others: Vec<Descriptor>,
-    /// The pid of their home warden, or of the relay if that has it.
+    /// PID of the other end's home warden, or of the relay if it holds that end.
     pub(super) warden: u32,
 }
 
@@ -53,14 +54,14 @@ impl Survey {
         survey
     }
 
-    /// Those who have it, but for the wardens of a way.
+    /// Returns the descriptors that refer to an object, except those of the channel's two wardens.
     pub(super) fn holders(&self, open: Open, partner: Option<u32>) -> Vec<Descriptor> {
         let partner = partner.filter(|partner| !is_relay(*partner));
         let all = self.holders.get(&open).into_iter().flatten().copied();
         all.filter(|holder| holder.pid != std::process::id() && Some(holder.pid) != partner).collect()
     }
 
-    /// A descriptor of either end in a process that is not away.
+    /// Returns a descriptor of either end that is held by a process that is not away.
     pub(super) fn stranger(&self, descriptor: Descriptor) -> Option<(Descriptor, Open)> {
         let open = open_as(descriptor)?;
         [open, opposite(descriptor, open)?].into_iter().find_map(|open| {
@@ -68,7 +69,7 @@ impl Survey {
         })
     }
 
-    /// The end that a deputy of this warden has there, with its watches, if it can be lent.
+    /// Returns the end that a deputy's descriptor refers to, with its epoll watches, if it can be offloaded.
     pub(super) fn examine(
         &self,
         descriptor: Descriptor,
@@ -89,7 +90,8 @@ impl Survey {
         Some((Found { open, end, opposite, others, warden }, watches))
     }
 
-    /// The epoll instances that a guest can stand in for; `None` if the end is watched in a way that it cannot.
+    /// Returns the epoll instances that a guest can emulate and their watches on this end, or `None` if a watch cannot
+    /// be emulated.
     fn watchers(&self, holders: &[Descriptor], open: Open) -> Option<(Vec<Descriptor>, Vec<Watch>)> {
         let theirs = self.epolls.iter().filter(|epoll| holders.iter().any(|holder| holder.pid == epoll.pid));
         let theirs: Vec<_> = theirs.map(|epoll| Some((*epoll, entries(*epoll)?))).collect::<Option<_>>()?;
@@ -107,7 +109,7 @@ impl Survey {
                 entries.iter().filter(|entry| Some(entry.inode) == open.inode())
             {
                 let watched = Descriptor { pid: epoll.pid, fd: *fd };
-                // Both ends of a pipe have one inode.
+                // Both ends of a pipe have the same inode.
                 if holders.contains(&watched) || open_as(watched)?.inode() != open.inode() {
                     let events =
                         u16::try_from(*events).ok().filter(|_| is_plain && holders.contains(&watched))?;
@@ -126,7 +128,7 @@ struct Entry {
     inode: u64,
 }
 
-/// From lines such as `tfd: 5 events: 19 data: 5  pos:0 ino:1c2f sdev:8`.
+/// Parses an epoll instance's fdinfo lines, such as `tfd: 5 events: 19 data: 5  pos:0 ino:1c2f sdev:8`.
 fn entries(epoll: Descriptor) -> Option<Vec<Entry>> {
     let entry = |line: &str| {
         let value = |key: &str| line.split_once(key)?.1.split_whitespace().next();
@@ -141,7 +143,8 @@ fn entries(epoll: Descriptor) -> Option<Vec<Entry>> {
     info(epoll)?.lines().filter(|line| line.starts_with("tfd:")).map(entry).collect()
 }
 
-/// `None` with flags that a way does not know, or under a number that this process could not give its watches back by.
+/// Returns whether a descriptor is blocking. Returns `None` if it has flags that a channel does not support, or a
+/// number too high for this process to restore its watches.
 fn blocks(holder: Descriptor, open: Open) -> Option<bool> {
     let flags = fcntl_getfl(fetch(holder)?).ok()?;
     let is_both_ends = matches!(open, Open::Pipe(..)) && flags.contains(OFlags::RDWR);
@@ -165,7 +168,8 @@ fn common_keeper(holders: &[Descriptor]) -> Option<u32> {
     holders.iter().all(|holder| keeper(holder.pid) == Some(first)).then_some(first)
 }
 
-/// Who speaks for the descriptors of a process.
+/// Returns the process that manages this process's descriptors: its home warden, or the process itself if it is a
+/// relay.
 fn keeper(pid: u32) -> Option<u32> {
     tracer(pid).or_else(|| is_relay(pid).then_some(pid))
 }
@@ -178,7 +182,7 @@ pub(super) fn fetch(Descriptor { pid, fd }: Descriptor) -> Option<OwnedFd> {
     pidfd::get_fd(pidfd::open(pid).ok()?.as_fd(), fd).ok()
 }
 
-/// Whether descriptors wait in this socket to be received.
+/// Returns whether passed descriptors (SCM_RIGHTS) are queued in this socket.
 pub(super) fn has_rights(socket: Descriptor) -> bool {
     info(socket).is_some_and(|info| procfs::parse_status(&info, "scm_fds").is_some_and(|count| count != "0"))
 }
@@ -187,5 +191,5 @@ fn info(Descriptor { pid, fd }: Descriptor) -> Option<String> {
     fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).ok()
 }
 
-/// Of one end, and of the epoll instances of its holders.
+/// Maximum number of descriptors for one end, and of epoll instances among its holders.
 const DESCRIPTORS_MAX: usize = 32;

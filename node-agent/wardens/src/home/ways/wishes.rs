@@ -1,4 +1,5 @@
-//! Which of the guest's wishes are worth a survey, and when: one takes 100 ms on a machine with 20,000 descriptors.
+//! Rate-limits the guest's channel requests, because each needs a survey, which takes 100 ms on a machine with 20,000
+//! descriptors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -19,14 +20,14 @@ pub(super) struct Wishes {
 
 #[derive(Debug)]
 enum Failure {
-    /// While this process is at home and has that, nothing has changed.
+    /// A process at home holds the object. Retrying is pointless while it keeps this descriptor.
     Stranger(Descriptor, Open),
-    /// The last try did not pay; the next comes after a pause.
+    /// The last attempt failed or did not pay off. Holds its time and the backoff before the next one.
     InVain(Instant, Duration),
 }
 
 impl Wishes {
-    /// For a pipe it is the reader's that counts.
+    /// Queues a request unless it is known to be hopeless. For a pipe, only the reader's request counts.
     pub(super) fn add(&mut self, descriptor: Descriptor) {
         let Some(open) = open_as(descriptor) else { return };
         let is_hopeless = self.failures.get(&open).is_some_and(|failure| match *failure {
@@ -42,13 +43,14 @@ impl Wishes {
         }
     }
 
-    /// Those for a survey that begins now, if one is due or `is_taken` anyway.
+    /// Takes the queued requests if a survey is due, or if one is starting anyway.
     pub(super) fn take(&mut self, is_taken: bool) -> BTreeSet<Descriptor> {
         let is_due = is_taken || self.not_before.is_none_or(|time| time <= Instant::now());
         if is_due { std::mem::take(&mut self.waiting) } else { BTreeSet::new() }
     }
 
-    /// A survey for wishes alone has taken so long. Those in vain get a fiftieth of the time.
+    /// Delays the next survey after one that ran only for requests. Surveys get about a fifth of the time if useful,
+    /// and a fiftieth otherwise.
     pub(super) fn rest(&mut self, took: Duration, was_of_use: bool) {
         self.not_before = Some(Instant::now() + took * if was_of_use { 5 } else { 50 });
     }
@@ -67,7 +69,7 @@ impl Wishes {
         }
     }
 
-    /// A way is over that has answered so many calls of this end.
+    /// Records that a closed channel served this many calls. Too few count as a failure.
     pub(super) fn served(&mut self, open: Open, calls: u64) {
         if calls < CALLS_THAT_PAY {
             self.failed(open, None);
